@@ -1,5 +1,5 @@
-//! surrealdb-tikv-client runs transactions in API V1, until standard input ends: on an encrypted cluster, and on one whose
-//! schedulers are killed.
+//! surrealdb-tikv-client runs transactions in API V1, until standard input ends: on an encrypted
+//! cluster, and on one whose schedulers are killed.
 //!
 //! Usage: surrealdb SCHEDULER_HOST:PORT[,...] [AUTHORITY CERTIFICATE KEY]
 

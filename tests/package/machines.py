@@ -1,4 +1,4 @@
-"""Types what the README tells new users, on machines that it makes: a single one, and a cluster of three.
+"""Types what docs/operating/deploy.md tells new users, on machines that it makes: a single one, and a cluster of three.
 
 Usage: machines.py DEB README FOLDER
 
@@ -110,7 +110,7 @@ def cluster(desk, lost, typed, checks):
     checks.equal("a cluster of three serves, and all is well", insist(is_well), True)
     without = " ".join(f"-u TINYKV_SECURITY__{name}_PATH" for name in ("CA", "CERT", "KEY"))
     refused = desk.type(f"env {without} tinykv get hello || true")
-    checks.equal("who has no certificate is refused", "takes TLS only" in refused, True)
+    checks.equal("who has no certificate is refused", "requires TLS" in refused, True)
     desk.type(back_up)
     desk.type("tinykv delete hello && tinykv put newer write")
     desk.type(restore)

@@ -14,7 +14,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Notifies the allocator that memory pressure has started or ended. Under pressure, freed memory
 /// is returned to the OS immediately, which costs CPU time.
 #[cfg(all(feature = "mimalloc", not(feature = "jemalloc")))]
-pub fn memory_is_short(is_short: bool) {
+pub fn set_memory_pressure(under_pressure: bool) {
     use std::ffi::{c_int, c_long};
 
     unsafe extern "C" {
@@ -25,12 +25,12 @@ pub fn memory_is_short(is_short: bool) {
     /// memory.
     const PURGE_DELAY: c_int = 15;
     /// mimalloc's default purge delay.
-    const USUALLY: c_long = 1000;
+    const DEFAULT_PURGE_DELAY_MS: c_long = 1000;
     // SAFETY: both functions may be called from any thread at any time. `mi_option_set_default`
     // does not override a value set through the environment.
     unsafe {
-        mi_option_set_default(PURGE_DELAY, if is_short { 0 } else { USUALLY });
-        if is_short {
+        mi_option_set_default(PURGE_DELAY, if under_pressure { 0 } else { DEFAULT_PURGE_DELAY_MS });
+        if under_pressure {
             mi_collect(true);
         }
     }
@@ -38,4 +38,4 @@ pub fn memory_is_short(is_short: bool) {
 
 /// Does nothing, because only mimalloc reacts to memory pressure.
 #[cfg(any(feature = "jemalloc", not(feature = "mimalloc")))]
-pub fn memory_is_short(_: bool) {}
+pub fn set_memory_pressure(_: bool) {}

@@ -28,20 +28,20 @@ pub enum Error {
         header: &'static str,
     },
     /// A backup file is missing or fails validation.
-    #[error("{name} is corrupt: {what}")]
-    Damaged {
+    #[error("{name} is corrupt: {detail}")]
+    Corrupt {
         /// The name of the corrupt file.
         name: String,
         /// A description of the corruption.
-        what: String,
+        detail: String,
     },
     /// A backup file was written by a newer version.
-    #[error("{name}: {what}")]
+    #[error("{name}: {detail}")]
     Newer {
         /// The name of the file.
         name: String,
         /// The decode error that identifies the unsupported format.
-        what: DecodeError,
+        detail: DecodeError,
     },
     /// The repository does not contain the requested backup, or the backup lacks the requested
     /// keyspace.
@@ -51,14 +51,15 @@ pub enum Error {
     #[error("another backup or prune is writing to {0}")]
     InUse(String),
     /// The restore's target range contains a key that conflicts with the backup.
-    #[error("key {} exists in the cluster, but is missing from the backup or has a different value in it", display(.0))]
-    Occupied(Bytes),
+    #[error("key {} exists in the cluster, but is missing from the backup or has a different value in \
+         it", display(.0))]
+    Conflict(Bytes),
     /// The backup holds keys for which the cluster has no matching keyspace.
     #[error("{0}")]
     NoDestination(String),
     /// GC has advanced past the backup timestamp, so the snapshot can no longer be read.
     #[error("the GC safe point has passed the backup timestamp")]
-    Outdated,
+    SafePointExceeded,
 }
 
 impl Error {
@@ -66,8 +67,8 @@ impl Error {
     pub(crate) fn undecodable(name: impl Into<String>, error: DecodeError) -> Error {
         let name = name.into();
         match error.is_newer() {
-            true => Error::Newer { name, what: error },
-            false => Error::Damaged { name, what: error.to_string() },
+            true => Error::Newer { name, detail: error },
+            false => Error::Corrupt { name, detail: error.to_string() },
         }
     }
 
@@ -76,12 +77,12 @@ impl Error {
         match self {
             Error::Cluster(error) => error.code(),
             Error::Storage { .. } | Error::Unconditional { .. } => Code::BackupStorage,
-            Error::Damaged { .. } => Code::BackupDamaged,
+            Error::Corrupt { .. } => Code::BackupDamaged,
             Error::Newer { .. } => Code::NewerFormat,
             Error::NotFound(_) => Code::BackupNotFound,
             Error::InUse(_) => Code::BackupInUse,
-            Error::Occupied(_) | Error::NoDestination(_) => Code::RestoreOccupied,
-            Error::Outdated => Code::BackupOutdated,
+            Error::Conflict(_) | Error::NoDestination(_) => Code::RestoreOccupied,
+            Error::SafePointExceeded => Code::BackupOutdated,
         }
     }
 }

@@ -3,7 +3,8 @@
 //! A *repository* holds any number of backups in a local directory or under a prefix in an object
 //! store. The cluster's key-value pairs are split into **chunks**. Each chunk is a file named after
 //! the hash of its contents. Each backup has a **manifest** that lists its chunks. Unchanged data
-//! produces identical chunks, so backups share them. docs/backup-format.md specifies the format.
+//! produces identical chunks, so backups share them. docs/internals/backup-format.md specifies the
+//! format.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -26,23 +27,23 @@
 //!    each region was read.
 #![forbid(unsafe_code)]
 
-mod cut;
+mod chunk;
+mod chunker;
 mod error;
 mod manifest;
 mod pages;
-mod piece;
 mod rate;
 mod retention;
 mod routes;
 mod shell;
 mod target;
 
+pub use chunk::{Chunk, ChunkId};
 pub use error::{Error, Result};
-pub use manifest::{Head, KeyForm, Manifest, Section, Space};
-pub use piece::{Piece, PieceId};
+pub use manifest::{Header, KeyForm, Manifest, Section, Space};
 pub use shell::{
-    BackupDone, BackupOptions, Candidates, Damage, Extent, Folder, Objects, OnConflict, Pairs, Pin,
-    Progress, Pruned, Repository, RestoreDone, RestoreOptions, S3_SCHEME, Storage, Verified,
-    back_up, prune, restore, verify, write,
+    BackupOptions, BackupSummary, BackupType, Candidates, Corruption, LocalStorage, ObjectStorage,
+    OnConflict, PairReader, Pin, Progress, PruneSummary, Repository, RestoreOptions,
+    RestoreSummary, S3_SCHEME, Storage, VerifySummary, back_up, prune, restore, verify, write,
 };
 pub use target::Target;

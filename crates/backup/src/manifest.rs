@@ -15,7 +15,7 @@ use types::{
     timestamp::utc,
 };
 
-use crate::piece::{Piece, PieceId};
+use crate::chunk::{Chunk, ChunkId};
 
 /// The key encoding of a backup. The discriminant is the manifest format version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,23 +67,23 @@ impl Space {
 
 /// Identifies the source cluster and the timestamp of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct Header {
     /// The id of the source cluster.
     pub cluster: ClusterId,
     /// The API mode of the source cluster.
     pub api: ApiMode,
     /// The backup timestamp. Transactional data is a snapshot at this timestamp. Raw data was read
     /// at this time or later.
-    pub at: TimeStamp,
+    pub backup_ts: TimeStamp,
     /// Whether keys have their keyspace prefix.
     pub keys: KeyForm,
 }
 
-impl Head {
+impl Header {
     /// Creates the header for a new backup.
-    pub fn new(cluster: ClusterId, api: ApiMode, at: TimeStamp) -> Head {
+    pub fn new(cluster: ClusterId, api: ApiMode, backup_ts: TimeStamp) -> Header {
         let keys = if api == ApiMode::V2 { KeyForm::Full } else { KeyForm::User };
-        Head { cluster, api, at, keys }
+        Header { cluster, api, backup_ts, keys }
     }
 
     /// Returns true if the backup lacks the SQL keys and every keyspace except `DEFAULT`. This
@@ -93,7 +93,7 @@ impl Head {
     }
 
     /// Returns true if both backups have the same source cluster, API mode and key encoding.
-    pub(crate) fn is_compatible(&self, other: &Head) -> bool {
+    pub(crate) fn is_compatible(&self, other: &Header) -> bool {
         (self.cluster, self.api, self.keys) == (other.cluster, other.api, other.keys)
     }
 
@@ -108,7 +108,7 @@ impl Head {
     /// Returns the backup's name, which is its timestamp in UTC, such as `20260131-081500-123`.
     /// Names sort chronologically.
     pub fn name(&self) -> String {
-        let ms = self.at.physical_ms();
+        let ms = self.backup_ts.physical_ms();
         let date = utc(std::time::Duration::from_millis(ms));
         let digits = date.chars().filter_map(|c| match c {
             'T' => Some('-'),
@@ -130,14 +130,14 @@ pub struct Section {
     /// ran the backup. Zero for transactional data.
     pub read_at_ms: u64,
     /// The section's chunks, in key order.
-    pub pieces: Vec<Piece>,
+    pub chunks: Vec<Chunk>,
 }
 
 /// The list of sections and keyspaces in a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
     /// The source cluster and backup timestamp.
-    pub head: Head,
+    pub header: Header,
     /// The sections, sorted by space and start key.
     pub sections: Vec<Section>,
     /// The cluster's keyspaces, sorted by id. Empty unless the keys are in [`KeyForm::Full`].
@@ -146,8 +146,8 @@ pub struct Manifest {
 
 impl Manifest {
     /// Creates a manifest with no sections.
-    pub fn new(head: Head) -> Manifest {
-        Manifest { head, sections: Vec::new(), keyspaces: Vec::new() }
+    pub fn new(header: Header) -> Manifest {
+        Manifest { header, sections: Vec::new(), keyspaces: Vec::new() }
     }
 
     /// Adds completed sections, keeping the list sorted.
@@ -159,17 +159,17 @@ impl Manifest {
     /// Returns the key ranges of `space` that no section covers.
     pub fn gaps(&self, space: Space) -> Vec<KeyRange> {
         let sections = self.sections.iter().filter(|section| section.space == space);
-        subtract(&self.head.ranges(space.kind()), sections.map(|section| &section.range))
+        subtract(&self.header.ranges(space.kind()), sections.map(|section| &section.range))
     }
 
     /// Checks that the manifest describes a complete backup. Returns a description of the defect if
     /// sections overlap or leave gaps.
-    pub fn flaw(&self) -> Option<&'static str> {
+    pub fn defect(&self) -> Option<&'static str> {
         if !self.is_in_order() {
             return Some("the manifest has overlapping sections");
         }
         let mut spaces: Vec<Space> = self.sections.iter().map(|section| section.space).collect();
-        if self.head.keys == KeyForm::Full {
+        if self.header.keys == KeyForm::Full {
             spaces = [&[Space::Txn][..], &Space::RAW].concat();
         }
         spaces.dedup();
@@ -188,19 +188,19 @@ impl Manifest {
 
     /// Iterates over the chunks of all sections. Chunks with identical contents are not
     /// deduplicated.
-    pub fn pieces(&self) -> impl Iterator<Item = &Piece> {
-        self.sections.iter().flat_map(|section| &section.pieces)
+    pub fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+        self.sections.iter().flat_map(|section| &section.chunks)
     }
 
     /// Encodes the manifest as a checksummed file.
     pub fn encode(&self) -> Vec<u8> {
-        let Head { cluster, api, at, keys } = self.head;
+        let Header { cluster, api, backup_ts, keys } = self.header;
         let mut out = Writer::new();
-        out.u64(cluster.0).u8(api.to_byte()).u64(at.0).u64(self.sections.len() as u64);
-        for Section { space, range, read_at_ms, pieces } in &self.sections {
+        out.u64(cluster.0).u8(api.to_byte()).u64(backup_ts.0).u64(self.sections.len() as u64);
+        for Section { space, range, read_at_ms, chunks } in &self.sections {
             out.u8(space.to_byte()).bytes(&range.start).bytes(&range.end).u64(*read_at_ms);
-            out.u64(pieces.len() as u64);
-            for Piece { id, start, pairs, bytes } in pieces {
+            out.u64(chunks.len() as u64);
+            for Chunk { id, start, pairs, bytes } in chunks {
                 for byte in id.0 {
                     out.u8(byte);
                 }
@@ -231,15 +231,15 @@ impl Manifest {
             return Err(DecodeError::Invalid("manifest: trailing bytes"));
         }
         let mut reader = Reader::new(payload);
-        let head = Head {
+        let header = Header {
             cluster: ClusterId(reader.u64()?),
             api: ApiMode::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("API mode"))?,
-            at: TimeStamp(reader.u64()?),
+            backup_ts: TimeStamp(reader.u64()?),
             keys,
         };
-        let mut manifest = Manifest::new(head);
+        let mut manifest = Manifest::new(header);
         for _ in 0..reader.u64()? {
-            manifest.sections.push(section(&mut reader)?);
+            manifest.sections.push(get_section(&mut reader)?);
         }
         if keys == KeyForm::Full {
             for _ in 0..reader.u64()? {
@@ -273,7 +273,7 @@ pub(crate) fn subtract<'a>(
 }
 
 /// Splits each range at the `bounds` that fall inside it. `bounds` must be sorted.
-pub(crate) fn cut_at(ranges: Vec<KeyRange>, bounds: &[Bytes]) -> Vec<KeyRange> {
+pub(crate) fn split_at(ranges: Vec<KeyRange>, bounds: &[Bytes]) -> Vec<KeyRange> {
     let mut cut = Vec::new();
     for KeyRange { mut start, end } in ranges {
         let inside = bounds.partition_point(|bound| *bound <= start);
@@ -287,20 +287,20 @@ pub(crate) fn cut_at(ranges: Vec<KeyRange>, bounds: &[Bytes]) -> Vec<KeyRange> {
     cut
 }
 
-fn section(reader: &mut Reader<'_>) -> Result<Section, DecodeError> {
+fn get_section(reader: &mut Reader<'_>) -> Result<Section, DecodeError> {
     let space = Space::from_byte(reader.u8()?).ok_or(DecodeError::NewerKind("key type"))?;
     let range = KeyRange { start: reader.owned()?, end: reader.owned()? };
     let read_at_ms = reader.u64()?;
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     for _ in 0..reader.u64()? {
         let id = reader.take(32)?.try_into().map_err(|_| DecodeError::Truncated)?;
         let start = reader.owned()?;
-        pieces.push(Piece { id: PieceId(id), start, pairs: reader.u64()?, bytes: reader.u64()? });
+        chunks.push(Chunk { id: ChunkId(id), start, pairs: reader.u64()?, bytes: reader.u64()? });
     }
-    let mut bounds = pieces.iter().map(|piece| &piece.start);
+    let mut bounds = chunks.iter().map(|chunk| &chunk.start);
     let is_in_order = bounds.clone().is_sorted() && bounds.all(|start| range.contains(start));
     match is_in_order && !range.is_empty() {
-        true => Ok(Section { space, range, read_at_ms, pieces }),
+        true => Ok(Section { space, range, read_at_ms, chunks }),
         false => Err(DecodeError::Invalid("section: empty key range or misplaced chunk")),
     }
 }
@@ -330,25 +330,25 @@ fn get_keyspace(reader: &mut Reader<'_>) -> Result<Keyspace, DecodeError> {
 mod tests {
     use super::*;
 
-    const HEAD: Head = Head {
+    const HEADER: Header = Header {
         cluster: ClusterId(7),
         api: ApiMode::V1,
-        at: TimeStamp(1_769_847_300_123 << 18),
+        backup_ts: TimeStamp(1_769_847_300_123 << 18),
         keys: KeyForm::User,
     };
 
     fn section(space: Space, start: &'static str, end: &'static str) -> Section {
-        Section { space, range: KeyRange::new(start, end), read_at_ms: 0, pieces: Vec::new() }
+        Section { space, range: KeyRange::new(start, end), read_at_ms: 0, chunks: Vec::new() }
     }
 
     #[test]
-    fn a_backup_is_named_after_its_moment() {
-        assert_eq!(HEAD.name(), "20260131-081500-123");
+    fn backup_name_is_utc_timestamp() {
+        assert_eq!(HEADER.name(), "20260131-081500-123");
     }
 
     #[test]
-    fn what_no_section_has_is_still_to_be_read() {
-        let mut manifest = Manifest::new(HEAD);
+    fn gaps_are_ranges_without_sections() {
+        let mut manifest = Manifest::new(HEADER);
         assert_eq!(manifest.gaps(Space::Txn), [KeyRange::all()]);
         manifest.extend([section(Space::Txn, "d", "f"), section(Space::Txn, "b", "c")]);
         manifest.extend([section(Space::Raw(Cf::Default), "", "")]);
@@ -357,28 +357,29 @@ mod tests {
         assert_eq!(manifest.gaps(Space::Raw(Cf::Default)), []);
         manifest.extend(gaps.map(|range| Section { range, ..section(Space::Txn, "", "") }));
         assert_eq!(manifest.gaps(Space::Txn), []);
-        assert_eq!(manifest.flaw(), None);
+        assert_eq!(manifest.defect(), None);
         manifest.sections.remove(1);
-        assert!(manifest.flaw().is_some());
+        assert!(manifest.defect().is_some());
     }
 
     #[test]
-    fn a_v2_backup_must_cover_every_data_range() {
-        let mut manifest = Manifest::new(Head::new(HEAD.cluster, ApiMode::V2, HEAD.at));
+    fn v2_backup_must_cover_every_data_range() {
+        let mut manifest =
+            Manifest::new(Header::new(HEADER.cluster, ApiMode::V2, HEADER.backup_ts));
         manifest.extend([section(Space::Txn, "m", "n"), section(Space::Txn, "x", "x5")]);
         let gaps = [KeyRange::new("t", "u"), KeyRange::new("x5", "y")];
         assert_eq!(manifest.gaps(Space::Txn), gaps);
         manifest.extend(gaps.map(|range| Section { range, ..section(Space::Txn, "", "") }));
-        assert!(manifest.flaw().is_some(), "the raw keys are missing");
+        assert!(manifest.defect().is_some(), "the raw keys are missing");
         manifest.extend(Space::RAW.map(|space| section(space, "r", "s")));
-        assert_eq!(manifest.flaw(), None);
+        assert_eq!(manifest.defect(), None);
     }
 
     #[test]
-    fn ranges_are_cut_at_the_bounds_inside_of_them() {
+    fn ranges_split_at_interior_bounds() {
         let range = |start: &'static str, end: &'static str| KeyRange::new(start, end);
         let bounds = ["b", "d", "f"].map(Bytes::from);
-        let cut = |ranges: &[KeyRange]| cut_at(ranges.to_vec(), &bounds);
+        let cut = |ranges: &[KeyRange]| split_at(ranges.to_vec(), &bounds);
         let all = [range("", "b"), range("b", "d"), range("d", "f"), range("f", "")];
         assert_eq!(cut(&[range("", "")]), all);
         assert_eq!(
@@ -388,8 +389,8 @@ mod tests {
     }
 
     #[test]
-    fn sections_that_overlap_are_refused() {
-        let mut manifest = Manifest::new(HEAD);
+    fn decode_rejects_overlapping_sections() {
+        let mut manifest = Manifest::new(HEADER);
         manifest.extend([section(Space::Txn, "", "b"), section(Space::Txn, "b", "")]);
         assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest.clone()));
         manifest.extend([section(Space::Txn, "c", "d")]);
@@ -397,15 +398,15 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
-        let mut manifest = Manifest::new(HEAD);
-        let piece = Piece { id: PieceId::of(b"a"), start: "a".into(), pairs: 1, bytes: 1 };
-        manifest.extend([Section { pieces: vec![piece], ..section(Space::Txn, "", "") }]);
+    fn decode_detects_bit_flips_and_truncation() {
+        let mut manifest = Manifest::new(HEADER);
+        let chunk = Chunk { id: ChunkId::of(b"a"), start: "a".into(), pairs: 1, bytes: 1 };
+        manifest.extend([Section { chunks: vec![chunk], ..section(Space::Txn, "", "") }]);
         let file = manifest.encode();
         for bit in 0..file.len() * 8 {
-            let mut damaged = file.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(Manifest::decode(&damaged).is_err(), "bit {bit}");
+            let mut corrupt = file.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(Manifest::decode(&corrupt).is_err(), "bit {bit}");
         }
         assert!((0..file.len()).all(|len| Manifest::decode(&file[..len]).is_err()));
     }

@@ -8,61 +8,61 @@ use client::Pair;
 use types::{Bytes, KeyRange, limits};
 
 /// The target page size in bytes, assuming that pairs are as large as in the previous page.
-const BYTES: usize = 4 << 20;
+const PAGE_BYTES: usize = 4 << 20;
 
 /// The scan limit for the first page.
-pub(crate) const FIRST: usize = 64;
+pub(crate) const INITIAL_LIMIT: usize = 64;
 
 /// Returns the scan limit that fills a page with pairs of the same average size as `pairs`.
-pub(crate) fn fitting(pairs: &[Pair]) -> usize {
+pub(crate) fn limit_for(pairs: &[Pair]) -> usize {
     let bytes: usize = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-    let fitting = BYTES.saturating_mul(pairs.len().max(1)) / bytes.max(1);
+    let fitting = PAGE_BYTES.saturating_mul(pairs.len().max(1)) / bytes.max(1);
     fitting.clamp(1, limits::CLIENT_SCAN_PAGE)
 }
 
 /// The pagination state of a range scan.
 #[derive(Clone, Debug)]
 pub(crate) struct Pages {
-    left: Option<KeyRange>,
+    remaining: Option<KeyRange>,
     limit: usize,
 }
 
 impl Pages {
     /// Starts a scan at the beginning of `range`.
     pub(crate) fn new(range: KeyRange) -> Pages {
-        Pages { left: (!range.is_empty()).then_some(range), limit: FIRST }
+        Pages { remaining: (!range.is_empty()).then_some(range), limit: INITIAL_LIMIT }
     }
 
     /// Returns the range and limit for the next scan request, or `None` if the scan is complete.
     pub(crate) fn next(&self) -> Option<(KeyRange, usize)> {
-        self.left.clone().map(|range| (range, self.limit))
+        self.remaining.clone().map(|range| (range, self.limit))
     }
 
     /// Advances past a received page and adapts the limit. A page with fewer pairs than the limit
     /// ends the scan.
-    pub(crate) fn read(&mut self, page: &[Pair]) {
+    pub(crate) fn advance(&mut self, page: &[Pair]) {
         let Some(last) = page.last().filter(|_| page.len() == self.limit) else {
-            self.left = None;
+            self.remaining = None;
             return;
         };
-        if let Some(range) = &mut self.left {
+        if let Some(range) = &mut self.remaining {
             range.start = [&last.key[..], &[0]].concat().into();
         }
-        self.left.take_if(|range| range.is_empty());
-        self.limit = fitting(page);
+        self.remaining.take_if(|range| range.is_empty());
+        self.limit = limit_for(page);
     }
 
     /// Reduces the limit after a rejection that may be due to the response size. Returns false if
     /// the limit was already 1.
-    pub(crate) fn ask_for_less(&mut self) -> bool {
+    pub(crate) fn reduce_limit(&mut self) -> bool {
         let before = self.limit;
         self.limit = (before / 8).max(1);
         1 < before
     }
 
     /// Returns the start key of the unread range, or `None` if the scan is complete.
-    pub(crate) fn reached(&self) -> Option<&Bytes> {
-        self.left.as_ref().map(|range| &range.start)
+    pub(crate) fn position(&self) -> Option<&Bytes> {
+        self.remaining.as_ref().map(|range| &range.start)
     }
 }
 
@@ -75,20 +75,20 @@ mod tests {
     }
 
     #[test]
-    fn pages_follow_the_size_of_pairs() {
+    fn page_limit_adapts_to_pair_size() {
         let mut pages = Pages::new(KeyRange::new("", "z"));
-        assert_eq!(pages.next(), Some((KeyRange::new("", "z"), FIRST)));
-        pages.read(&page(FIRST, 10));
+        assert_eq!(pages.next(), Some((KeyRange::new("", "z"), INITIAL_LIMIT)));
+        pages.advance(&page(INITIAL_LIMIT, 10));
         let next = KeyRange::new("0063\0", "z");
         assert_eq!(pages.next(), Some((next.clone(), limits::CLIENT_SCAN_PAGE)));
-        assert!(pages.ask_for_less());
+        assert!(pages.reduce_limit());
         assert_eq!(pages.next(), Some((next, limits::CLIENT_SCAN_PAGE / 8)));
-        pages.read(&page(128, 1 << 20));
+        pages.advance(&page(128, 1 << 20));
         assert_eq!(pages.next().map(|(_, limit)| limit), Some(3));
-        pages.read(&page(3, 8 << 20));
+        pages.advance(&page(3, 8 << 20));
         assert_eq!(pages.next().map(|(_, limit)| limit), Some(1));
-        assert!(!pages.ask_for_less());
-        pages.read(&[]);
+        assert!(!pages.reduce_limit());
+        pages.advance(&[]);
         assert_eq!(pages.next(), None, "a short page should end the scan");
     }
 }

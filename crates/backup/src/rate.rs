@@ -4,24 +4,24 @@ use std::time::Duration;
 
 /// Computes the delays that keep throughput within a limit.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rate {
+pub(crate) struct RateLimiter {
     bytes_per_second: u64,
     /// The time by which all recorded bytes would have been transferred at the configured rate.
     free_at: Duration,
 }
 
-impl Rate {
+impl RateLimiter {
     /// Creates a limiter. A limit of 0 is treated as 1 byte per second.
-    pub(crate) fn new(bytes_per_second: u64) -> Rate {
-        Rate { bytes_per_second: bytes_per_second.max(1), free_at: Duration::ZERO }
+    pub(crate) fn new(bytes_per_second: u64) -> RateLimiter {
+        RateLimiter { bytes_per_second: bytes_per_second.max(1), free_at: Duration::ZERO }
     }
 
     /// Records `bytes` transferred at `now`, and returns the delay before the next transfer. Idle
     /// time does not accumulate burst credit.
-    pub(crate) fn pass(&mut self, now: Duration, bytes: u64) -> Duration {
+    pub(crate) fn consume(&mut self, now: Duration, bytes: u64) -> Duration {
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
-        let takes = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        self.free_at = self.free_at.max(now).saturating_add(takes);
+        let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+        self.free_at = self.free_at.max(now).saturating_add(cost);
         self.free_at - now
     }
 }
@@ -31,11 +31,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_pass_at_the_rate_and_pauses_are_not_made_up_for() {
-        let (mut rate, s) = (Rate::new(1000), Duration::from_secs);
-        assert_eq!(rate.pass(s(5), 2000), s(2));
-        assert_eq!(rate.pass(s(5), 1000), s(3), "concurrent readers should share the limit");
-        assert_eq!(rate.pass(s(8), 1000), s(1));
-        assert_eq!(rate.pass(s(100), 1000), s(1));
+    fn limits_throughput_without_burst_credit() {
+        let (mut rate, s) = (RateLimiter::new(1000), Duration::from_secs);
+        assert_eq!(rate.consume(s(5), 2000), s(2));
+        assert_eq!(rate.consume(s(5), 1000), s(3), "concurrent readers should share the limit");
+        assert_eq!(rate.consume(s(8), 1000), s(1));
+        assert_eq!(rate.consume(s(100), 1000), s(1));
     }
 }

@@ -45,9 +45,11 @@ pub(crate) struct Routes {
     pub(crate) skipped: Vec<String>,
 }
 
-/// Plans a restore. `cluster` lists the cluster's keyspaces, and is `None` unless its API mode is v2.
+/// Plans a restore. `cluster` lists the cluster's keyspaces, and is `None` unless its API mode is
+/// v2.
 ///
-/// A `target` with a prefix selects keys within one keyspace, which is `DEFAULT` unless `keyspace` names another.
+/// A `target` with a prefix selects keys within one keyspace, which is `DEFAULT` unless `keyspace`
+/// names another.
 pub(crate) fn plan(
     manifest: &Manifest,
     target: &Target,
@@ -55,19 +57,23 @@ pub(crate) fn plan(
     cluster: Option<&[Keyspace]>,
 ) -> Result<Routes> {
     let is_everything =
-        manifest.head.keys == KeyForm::Full && keyspace.is_none() && *target == Target::all();
+        manifest.header.keys == KeyForm::Full && keyspace.is_none() && *target == Target::all();
     if let (true, Some(cluster)) = (is_everything, cluster) {
         return whole_cluster(manifest, cluster);
     }
     let mut plan = one_keyspace(manifest, target, keyspace.unwrap_or(DEFAULT_NAME), cluster)?;
     if is_everything {
         for Route { kind, source, .. } in &plan.routes {
-            let others = subtract(&manifest.head.ranges(*kind), [source]);
-            plan.blocked.extend(others.into_iter().map(|source| Blocked {
-                kind: *kind,
-                source,
-                reason: "the key is outside the keyspace DEFAULT, and the cluster's API mode is not v2"
-                    .to_owned(),
+            let others = subtract(&manifest.header.ranges(*kind), [source]);
+            plan.blocked.extend(others.into_iter().map(|source| {
+                Blocked {
+                    kind: *kind,
+                    source,
+                    reason:
+                        "the key is outside the keyspace DEFAULT, and the cluster's API mode is \
+                         not v2"
+                            .to_owned(),
+                }
             }));
         }
     }
@@ -82,22 +88,24 @@ fn one_keyspace(
 ) -> Result<Routes> {
     let source = manifest.keyspaces.iter().find(|keyspace| keyspace.name == name);
     // Keys from a v1 cluster belong to no keyspace, so they may move into any keyspace that exists.
-    let is_migration = manifest.head.api != ApiMode::V2 && cluster.is_some();
+    let is_migration = manifest.header.api != ApiMode::V2 && cluster.is_some();
     if source.is_none() && name != DEFAULT_NAME && !is_migration {
-        let backup = manifest.head.name();
+        let backup = manifest.header.name();
         return Err(Error::NotFound(format!("backup {backup} does not contain keyspace {name}")));
     }
     let mut plan = Routes::default();
     let destination = match (cluster, source) {
         (None, _) => None,
-        (Some(cluster), Some(source)) => Some(Ids::new(manifest, cluster).of(source, &mut plan)?),
+        (Some(cluster), Some(source)) => {
+            Some(Ids::new(manifest, cluster).resolve(source, &mut plan)?)
+        }
         (Some(cluster), None) => {
             let found = cluster.iter().find(|keyspace| keyspace.name == name);
             let message = format!("keyspace {name} does not exist");
             Some(found.ok_or(client::Error::refused(Code::InvalidRequest, message))?.id)
         }
     };
-    let source = (manifest.head.keys == KeyForm::Full)
+    let source = (manifest.header.keys == KeyForm::Full)
         .then(|| source.map_or(DEFAULT_KEYSPACE, |source| source.id));
     plan.routes.extend(KINDS.map(|kind| route(kind, target, source, destination)));
     Ok(plan)
@@ -110,7 +118,7 @@ fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
     let mut destinations: BTreeMap<u32, &str> =
         cluster.iter().map(|keyspace| (keyspace.id, keyspace.name.as_str())).collect();
     for source in &manifest.keyspaces {
-        let id = ids.of(source, &mut plan)?;
+        let id = ids.resolve(source, &mut plan)?;
         destinations.insert(id, &source.name);
         if id != source.id {
             exceptions.extend([source.id, id]);
@@ -127,13 +135,14 @@ fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
     for kind in KINDS {
         let range = |id: &u32| KeyLayout::in_keyspace(kind, *id).request_range(KeyRange::all());
         let excepted: Vec<KeyRange> = exceptions.iter().map(range).collect();
-        let unchanged = subtract(&manifest.head.ranges(kind), &excepted).into_iter();
+        let unchanged = subtract(&manifest.header.ranges(kind), &excepted).into_iter();
         plan.routes.extend(unchanged.map(|source| Route { kind, source, target: Target::all() }));
         plan.blocked.extend(exceptions.difference(&registered).map(|id| Blocked {
             kind,
             source: range(id),
             reason: format!(
-                "keyspace id {id} has no name in the backup, and belongs to keyspace {} in the cluster",
+                "keyspace id {id} has no name in the backup, and belongs to keyspace {} in the \
+                 cluster",
                 destinations[id]
             ),
         }));
@@ -171,7 +180,7 @@ impl<'a> Ids<'a> {
 
     /// Returns the id of the keyspace `source` in the cluster. Adds the keyspace to the plan if the
     /// cluster lacks it.
-    fn of(&mut self, source: &Keyspace, plan: &mut Routes) -> Result<u32> {
+    fn resolve(&mut self, source: &Keyspace, plan: &mut Routes) -> Result<u32> {
         if let Some(&id) = self.by_name.get(&*source.name) {
             return Ok(id);
         }
@@ -193,7 +202,7 @@ mod tests {
     use types::{ClusterId, TimeStamp};
 
     use super::*;
-    use crate::Head;
+    use crate::Header;
 
     fn keyspaces(named: &[(u32, &str)]) -> Vec<Keyspace> {
         let all = [(0, DEFAULT_NAME)].iter().chain(named);
@@ -201,7 +210,7 @@ mod tests {
     }
 
     fn backup(api: ApiMode, named: &[(u32, &str)]) -> Manifest {
-        let manifest = Manifest::new(Head::new(ClusterId(1), api, TimeStamp(1)));
+        let manifest = Manifest::new(Header::new(ClusterId(1), api, TimeStamp(1)));
         let keyspaces = if api == ApiMode::V2 { keyspaces(named) } else { Vec::new() };
         Manifest { keyspaces, ..manifest }
     }
@@ -224,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_cluster_gets_every_key_and_keyspace_unchanged() {
+    fn empty_cluster_gets_keys_and_keyspaces_unchanged() {
         let manifest = backup(ApiMode::V2, &[(1, "a"), (7, "b")]);
         let plan = plan(&manifest, &Target::all(), None, Some(&keyspaces(&[]))).unwrap();
         assert_eq!(plan.create, manifest.keyspaces[1..]);
@@ -234,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn keyspaces_are_matched_by_name_and_foreign_ones_are_skipped() {
+    fn keyspaces_match_by_name_and_others_are_skipped() {
         let manifest = backup(ApiMode::V2, &[(1, "a"), (2, "b")]);
         let cluster = keyspaces(&[(1, "b"), (3, "foreign")]);
         let plan = plan(&manifest, &Target::all(), None, Some(&cluster)).unwrap();
@@ -248,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_v1_cluster_takes_one_keyspace_and_never_drops_the_others_silently() {
+    fn v1_cluster_restores_one_keyspace_and_blocks_others() {
         let manifest = backup(ApiMode::V2, &[(1, "a")]);
         let everything = plan(&manifest, &Target::all(), None, None).unwrap();
         assert_eq!(destination(&everything, b"x\0\0\0k"), to(b"k"));
@@ -260,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_a_v1_backup_move_into_an_existing_keyspace() {
+    fn v1_backup_restores_into_existing_keyspace() {
         let (manifest, cluster) = (backup(ApiMode::V1, &[]), keyspaces(&[(9, "a")]));
         let plan = |name| plan(&manifest, &Target::all(), name, Some(&cluster));
         assert_eq!(destination(&plan(None).unwrap(), b"k"), to(b"x\0\0\0k"));
@@ -269,8 +278,8 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_backup_goes_only_to_the_default_keyspace() {
-        let head = Head { keys: KeyForm::User, ..backup(ApiMode::V2, &[]).head };
+    fn partial_backup_restores_only_into_default_keyspace() {
+        let head = Header { keys: KeyForm::User, ..backup(ApiMode::V2, &[]).header };
         let (manifest, cluster) = (Manifest::new(head), keyspaces(&[(1, "a")]));
         let plan = |name| plan(&manifest, &Target::all(), name, Some(&cluster));
         assert_eq!(destination(&plan(None).unwrap(), b"k"), to(b"x\0\0\0k"));

@@ -6,10 +6,10 @@
 
 use std::cmp::Ordering;
 
-use client::{LastingPair, Pair};
+use client::{ExpiringPair, Pair};
 use types::{Bytes, KeyRange, key::prefix_end};
 
-use crate::{Manifest, Piece, Space};
+use crate::{Chunk, Manifest, Space};
 
 /// A rewrite rule that selects keys by prefix and replaces that prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,26 +59,26 @@ pub(crate) struct Step {
     /// The key range in the backup, before rewriting.
     pub(crate) range: KeyRange,
     /// The chunk for the range, or `None` if the range was empty.
-    pub(crate) piece: Option<Piece>,
+    pub(crate) chunk: Option<Chunk>,
 }
 
 /// Returns one step for each chunk and each empty section, sorted by space and key.
 pub(crate) fn steps(manifest: &Manifest) -> Vec<Step> {
     let mut steps = Vec::new();
     for section in &manifest.sections {
-        let mut add = |range: KeyRange, piece: Option<&Piece>| {
+        let mut add = |range: KeyRange, chunk: Option<&Chunk>| {
             if !range.is_empty() {
-                steps.push(Step { space: section.space, range, piece: piece.cloned() });
+                steps.push(Step { space: section.space, range, chunk: chunk.cloned() });
             }
         };
-        let starts = section.pieces.iter().skip(1).map(|piece| &piece.start);
+        let starts = section.chunks.iter().skip(1).map(|chunk| &chunk.start);
         let ends = starts.chain([&section.range.end]);
         let mut start = section.range.start.clone();
-        if section.pieces.is_empty() {
+        if section.chunks.is_empty() {
             add(section.range.clone(), None);
         }
-        for (piece, end) in section.pieces.iter().zip(ends) {
-            add(KeyRange { start, end: end.clone() }, Some(piece));
+        for (chunk, end) in section.chunks.iter().zip(ends) {
+            add(KeyRange { start, end: end.clone() }, Some(chunk));
             start = end.clone();
         }
     }
@@ -100,11 +100,11 @@ pub(crate) fn within(steps: &[Step], space: Space, range: &KeyRange) -> Vec<Step
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes {
     /// Pairs that are missing, have a different value, or have an expiry time.
-    pub(crate) puts: Vec<LastingPair>,
+    pub(crate) puts: Vec<ExpiringPair>,
     /// Keys that must be deleted from the cluster.
     pub(crate) deletes: Vec<Bytes>,
     /// The first key in the cluster that is not in the backup or has a different value.
-    pub(crate) foreign: Option<Bytes>,
+    pub(crate) conflict: Option<Bytes>,
 }
 
 /// Diffs the pairs `expected` from the backup against the pairs `existing` in the cluster. Both
@@ -112,33 +112,33 @@ pub(crate) struct Changes {
 ///
 /// A pair that has expired by `now_ms` is not written. It is not a conflict if the cluster still
 /// has that pair, because stores round TTLs to whole seconds.
-pub(crate) fn changes(wanted: Vec<LastingPair>, there: &[Pair], now_ms: u64) -> Changes {
+pub(crate) fn changes(expected: Vec<ExpiringPair>, existing: &[Pair], now_ms: u64) -> Changes {
     let mut changes = Changes::default();
-    let mut there = there.iter().peekable();
-    for pair in wanted {
-        let has_ended = pair.expire_at_ms.is_some_and(|at| at <= now_ms);
-        let mut is_there = false;
-        while let Some(found) = there.next_if(|found| found.key <= pair.key) {
+    let mut existing = existing.iter().peekable();
+    for pair in expected {
+        let is_expired = pair.expire_at_ms.is_some_and(|at| at <= now_ms);
+        let mut is_present = false;
+        while let Some(found) = existing.next_if(|found| found.key <= pair.key) {
             match found.key.cmp(&pair.key) {
                 Ordering::Less => {
-                    changes.foreign.get_or_insert_with(|| found.key.clone());
+                    changes.conflict.get_or_insert_with(|| found.key.clone());
                     changes.deletes.push(found.key.clone());
                 }
-                _ if found.value == pair.value => is_there = true,
+                _ if found.value == pair.value => is_present = true,
                 _ => {
-                    changes.foreign.get_or_insert_with(|| found.key.clone());
+                    changes.conflict.get_or_insert_with(|| found.key.clone());
                     // The backup's pair has expired, so no put will overwrite the newer value.
                     // Delete it instead.
-                    changes.deletes.extend(has_ended.then(|| found.key.clone()));
+                    changes.deletes.extend(is_expired.then(|| found.key.clone()));
                 }
             }
         }
-        if !has_ended && (!is_there || pair.expire_at_ms.is_some()) {
+        if !is_expired && (!is_present || pair.expire_at_ms.is_some()) {
             changes.puts.push(pair);
         }
     }
-    for found in there {
-        changes.foreign.get_or_insert_with(|| found.key.clone());
+    for found in existing {
+        changes.conflict.get_or_insert_with(|| found.key.clone());
         changes.deletes.push(found.key.clone());
     }
     changes
@@ -149,14 +149,14 @@ mod tests {
     use types::{ApiMode, ClusterId, TimeStamp};
 
     use super::*;
-    use crate::{Head, PieceId, Section};
+    use crate::{ChunkId, Header, Section};
 
-    fn lasting(key: &'static str, value: &'static str, expire_at_ms: Option<u64>) -> LastingPair {
-        LastingPair { key: key.into(), value: value.into(), expire_at_ms }
+    fn expiring(key: &'static str, value: &'static str, expire_at_ms: Option<u64>) -> ExpiringPair {
+        ExpiringPair { key: key.into(), value: value.into(), expire_at_ms }
     }
 
     #[test]
-    fn a_prefix_is_replaced_in_keys_and_ranges() {
+    fn rewrites_prefix_in_keys_and_ranges() {
         let target = Target { from: "a/".into(), to: "long/".into() };
         assert_eq!(target.source(), KeyRange::new("a/", "a0"));
         assert_eq!(target.key(&"a/1".into()), Some("long/1".into()));
@@ -173,27 +173,27 @@ mod tests {
     }
 
     #[test]
-    fn steps_leave_no_key_out_and_name_none_twice() {
-        let head = Head::new(ClusterId(1), ApiMode::V1, TimeStamp(1));
-        let piece = |start: &'static str| Piece {
-            id: PieceId::of(start.as_bytes()),
+    fn steps_cover_range_without_overlap() {
+        let header = Header::new(ClusterId(1), ApiMode::V1, TimeStamp(1));
+        let chunk = |start: &'static str| Chunk {
+            id: ChunkId::of(start.as_bytes()),
             start: start.into(),
             pairs: 1,
             bytes: 1,
         };
-        let section = |start: &'static str, end: &'static str, pieces| Section {
+        let section = |start: &'static str, end: &'static str, chunks| Section {
             space: Space::Txn,
             range: KeyRange::new(start, end),
             read_at_ms: 0,
-            pieces,
+            chunks,
         };
         let sections =
-            vec![section("", "f", vec![piece(""), piece("d")]), section("f", "", vec![])];
-        let manifest = Manifest { sections, ..Manifest::new(head) };
+            vec![section("", "f", vec![chunk(""), chunk("d")]), section("f", "", vec![])];
+        let manifest = Manifest { sections, ..Manifest::new(header) };
         let steps = |start: &'static str, end: &'static str| -> Vec<(KeyRange, Option<Bytes>)> {
             let steps =
                 within(&steps(&manifest), Space::Txn, &KeyRange::new(start, end)).into_iter();
-            steps.map(|step| (step.range, step.piece.map(|piece| piece.start))).collect()
+            steps.map(|step| (step.range, step.chunk.map(|chunk| chunk.start))).collect()
         };
         let range = |start: &'static str, end: &'static str| KeyRange::new(start, end);
         let all = [
@@ -206,35 +206,35 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_changed() {
-        let wanted = || vec![lasting("b", "1", None), lasting("d", "2", None)];
-        let there = |pairs: &[(&'static str, &'static str)]| -> Vec<Pair> {
+    fn diff_contains_only_differences() {
+        let backup = || vec![expiring("b", "1", None), expiring("d", "2", None)];
+        let existing = |pairs: &[(&'static str, &'static str)]| -> Vec<Pair> {
             pairs.iter().map(|&(key, value)| Pair::new(key, value)).collect()
         };
-        let puts = wanted();
-        assert_eq!(changes(wanted(), &[], 0), Changes { puts, ..Changes::default() });
-        let all = there(&[("b", "1"), ("d", "2")]);
-        assert_eq!(changes(wanted(), &all, 0), Changes::default());
-        let others = there(&[("a", "1"), ("b", "other"), ("c", "1"), ("d", "2"), ("e", "1")]);
+        let puts = backup();
+        assert_eq!(changes(backup(), &[], 0), Changes { puts, ..Changes::default() });
+        let all = existing(&[("b", "1"), ("d", "2")]);
+        assert_eq!(changes(backup(), &all, 0), Changes::default());
+        let others = existing(&[("a", "1"), ("b", "other"), ("c", "1"), ("d", "2"), ("e", "1")]);
         let expected = Changes {
-            puts: wanted()[..1].to_vec(),
+            puts: backup()[..1].to_vec(),
             deletes: vec!["a".into(), "c".into(), "e".into()],
-            foreign: Some("a".into()),
+            conflict: Some("a".into()),
         };
-        assert_eq!(changes(wanted(), &others, 0), expected);
+        assert_eq!(changes(backup(), &others, 0), expected);
     }
 
     #[test]
-    fn a_newer_value_of_an_expired_key_is_deleted() {
-        let found = changes(vec![lasting("a", "1", Some(100))], &[Pair::new("a", "2")], 100);
+    fn newer_value_of_expired_key_is_deleted() {
+        let found = changes(vec![expiring("a", "1", Some(100))], &[Pair::new("a", "2")], 100);
         assert_eq!((found.puts, found.deletes), (vec![], vec![Bytes::from("a")]));
     }
 
     #[test]
-    fn what_has_ended_is_neither_written_nor_minded() {
-        let wanted = vec![lasting("a", "1", Some(100)), lasting("b", "1", Some(200))];
-        let there = [Pair::new("a", "1"), Pair::new("b", "1")];
-        let puts = wanted[1..].to_vec();
-        assert_eq!(changes(wanted, &there, 100), Changes { puts, ..Changes::default() });
+    fn expired_pair_is_skipped_without_conflict() {
+        let expected = vec![expiring("a", "1", Some(100)), expiring("b", "1", Some(200))];
+        let existing = [Pair::new("a", "1"), Pair::new("b", "1")];
+        let puts = expected[1..].to_vec();
+        assert_eq!(changes(expected, &existing, 100), Changes { puts, ..Changes::default() });
     }
 }

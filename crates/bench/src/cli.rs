@@ -13,7 +13,7 @@ use crate::{
         disk::{self, DiskArgs},
         echo_server,
         report::print,
-        run::{compared, single},
+        run::{run_comparison, single},
         workload::Workload,
     },
     release::{
@@ -199,11 +199,11 @@ pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Erro
     if let BenchCommand::EchoServer(args) = &args.command {
         return echo_server::run(args);
     }
-    let machine = |source| Error::Machine { what: "create the async runtime", source };
+    let os_error = |source| Error::Os { what: "create the async runtime", source };
     let runtime = Builder::new_current_thread()
         .enable_all()
         .build_local(LocalOptions::default())
-        .map_err(machine)?;
+        .map_err(os_error)?;
     let result = runtime.block_on(async {
         match args.command {
             BenchCommand::Workload(mut command) => {
@@ -212,7 +212,7 @@ pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Erro
             }
             BenchCommand::SqlAggregates(args) => aggregates::run(args, endpoints, json).await,
             BenchCommand::Contention(args) => contention::run(args, endpoints, json).await,
-            BenchCommand::Compare(args) => print(&compared(&args, endpoints).await?, json),
+            BenchCommand::Compare(args) => print(&run_comparison(&args, endpoints).await?, json),
             BenchCommand::Regions(args) => regions::run(args, endpoints, json).await,
             BenchCommand::Idle(args) => idle::run(args, endpoints, json).await,
             BenchCommand::Compaction(args) => compaction::run(args, endpoints, json).await,
@@ -223,7 +223,9 @@ pub fn run(args: BenchArgs, endpoints: &[String], json: bool) -> Result<(), Erro
             BenchCommand::Gates(args) => gates::run(args, json).await,
             BenchCommand::EchoServer(_) => Ok(()), // Handled above.
             BenchCommand::Competition(_) => Err(Error::Usage(
-                "cannot run the competition: it needs an in-process cluster, which the bench crate cannot start".to_owned(),
+                "cannot run the competition: it needs an in-process cluster, which the bench \
+                 crate cannot start"
+                    .to_owned(),
             )),
         }
     });

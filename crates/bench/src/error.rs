@@ -79,7 +79,7 @@ pub enum Error {
     },
     /// The operating system failed to provide a resource such as a thread, a port or a pipe.
     #[error("cannot {what}: {source}")]
-    Machine {
+    Os {
         /// The action that failed, as a verb phrase such as "allocate ports".
         what: &'static str,
         /// The underlying I/O error.
@@ -103,7 +103,7 @@ impl Error {
             Error::Audit(_) => Code::Bug,
             Error::NotReady { .. } | Error::Interrupted => Code::Timeout,
             Error::Listen { .. } => Code::AddressInUse,
-            Error::File { .. } | Error::Machine { .. } => Code::DiskIo,
+            Error::File { .. } | Error::Os { .. } => Code::DiskIo,
         }
     }
 
@@ -120,7 +120,7 @@ impl Error {
             | Error::Aggregate(_)
             | Error::NotReady { .. }
             | Error::Interrupted => ErrorClass::BackOff,
-            Error::File { .. } | Error::Machine { .. } | Error::Audit(_) => ErrorClass::Fatal,
+            Error::File { .. } | Error::Os { .. } | Error::Audit(_) => ErrorClass::Fatal,
         }
     }
 
@@ -141,7 +141,7 @@ pub(crate) enum OpError {
     Region(String),
     /// The server rejected the request.
     #[error("rejected: {0}")]
-    Refused(String),
+    Rejected(String),
     /// The key is locked by a transaction.
     #[error("key is locked by a transaction")]
     Locked,
@@ -177,7 +177,7 @@ impl From<client::Error> for OpError {
                 OpError::Rpc(error.to_string())
             }
             client::Kind::Refused | client::Kind::Conflict | client::Kind::Bug => {
-                OpError::Refused(error.to_string())
+                OpError::Rejected(error.to_string())
             }
         }
     }

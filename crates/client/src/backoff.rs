@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// The reason for a retry, which selects the backoff schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum BackoffReason {
     /// The cached route was stale and has been updated or invalidated. The first retry is
     /// immediate.
     Route,
@@ -29,8 +29,12 @@ pub enum Obstacle {
     Conflict,
 }
 
+/// The former name of [`BackoffReason`].
+#[deprecated(note = "renamed to `BackoffReason`")]
+pub use BackoffReason as Obstacle;
+
 /// The base delay and the cap for each `BackoffReason`, in milliseconds.
-const CURVES: [(u64, u64); 7] = [
+const SCHEDULES: [(u64, u64); 7] = [
     (2, 500),    // Route
     (20, 500),   // NoLeader
     (50, 2_000), // Busy
@@ -43,33 +47,33 @@ const CURVES: [(u64, u64); 7] = [
 /// The backoff state of one request. Attempts are counted separately for each reason.
 #[derive(Clone, Debug)]
 pub struct Backoff {
-    tries: [u32; CURVES.len()],
+    attempts: [u32; SCHEDULES.len()],
     random: u64,
 }
 
 impl Backoff {
     /// Creates a backoff with no failed attempts. `seed` determines the jitter.
     pub fn new(seed: u64) -> Backoff {
-        Backoff { tries: [0; CURVES.len()], random: seed }
+        Backoff { attempts: [0; SCHEDULES.len()], random: seed }
     }
 
     /// Records a failed attempt and returns the delay before the next one. Zero means retry
     /// immediately.
-    pub fn next(&mut self, obstacle: Obstacle) -> Duration {
-        let tries = &mut self.tries[obstacle as usize];
-        let (first, cap) = CURVES[obstacle as usize];
-        let before = *tries;
-        *tries = tries.saturating_add(1);
+    pub fn next(&mut self, reason: BackoffReason) -> Duration {
+        let attempts = &mut self.attempts[reason as usize];
+        let (first, cap) = SCHEDULES[reason as usize];
+        let before = *attempts;
+        *attempts = attempts.saturating_add(1);
         // Only the first retry with a corrected route or timestamp is immediate. Otherwise a store
         // that keeps returning region errors would be retried in a tight loop.
-        let doublings = match (obstacle, before) {
-            (Obstacle::Route | Obstacle::Conflict, 0) => return Duration::ZERO,
-            (Obstacle::Route | Obstacle::Conflict, n) => n - 1,
+        let doublings = match (reason, before) {
+            (BackoffReason::Route | BackoffReason::Conflict, 0) => return Duration::ZERO,
+            (BackoffReason::Route | BackoffReason::Conflict, n) => n - 1,
             (_, n) => n,
         };
         let full = first.checked_shl(doublings.min(16)).map_or(cap, |wait| wait.min(cap)) * 1000;
-        let drawn = splitmix64(&mut self.random) % (full / 2 + 1);
-        Duration::from_micros(full / 2 + drawn)
+        let jitter = splitmix64(&mut self.random) % (full / 2 + 1);
+        Duration::from_micros(full / 2 + jitter)
     }
 
     /// Returns a seed for the backoff of a request derived from this one.
@@ -92,57 +96,58 @@ pub(crate) fn splitmix64(state: &mut u64) -> u64 {
 mod tests {
     use super::*;
 
-    const ALL: [Obstacle; 7] = [
-        Obstacle::Route,
-        Obstacle::NoLeader,
-        Obstacle::Busy,
-        Obstacle::Store,
-        Obstacle::Scheduler,
-        Obstacle::Lock,
-        Obstacle::Conflict,
+    const ALL: [BackoffReason; 7] = [
+        BackoffReason::Route,
+        BackoffReason::NoLeader,
+        BackoffReason::Busy,
+        BackoffReason::Store,
+        BackoffReason::Scheduler,
+        BackoffReason::Lock,
+        BackoffReason::Conflict,
     ];
 
     #[test]
-    fn waits_double_up_to_the_cap_and_keep_half() {
-        for obstacle in ALL {
-            let (first, cap) = CURVES[obstacle as usize];
+    fn delay_doubles_up_to_cap_with_half_jitter() {
+        for reason in ALL {
+            let (first, cap) = SCHEDULES[reason as usize];
             let mut backoff = Backoff::new(7);
-            if matches!(obstacle, Obstacle::Route | Obstacle::Conflict) {
-                assert_eq!(backoff.next(obstacle), Duration::ZERO);
+            if matches!(reason, BackoffReason::Route | BackoffReason::Conflict) {
+                assert_eq!(backoff.next(reason), Duration::ZERO);
             }
             for i in 0..40 {
                 let full =
                     Duration::from_millis(first.checked_shl(i).map_or(cap, |wait| wait.min(cap)));
-                let wait = backoff.next(obstacle);
+                let wait = backoff.next(reason);
                 assert!(
                     full / 2 <= wait && wait <= full,
-                    "{obstacle:?} attempt {i}: delay {wait:?} is not between half of {full:?} and all of it"
+                    "{reason:?} attempt {i}: delay {wait:?} is not between half of {full:?} and \
+                     all of it"
                 );
             }
         }
     }
 
     #[test]
-    fn obstacles_count_for_themselves() {
+    fn attempts_are_counted_per_reason() {
         let mut backoff = Backoff::new(1);
         for _ in 0..10 {
-            backoff.next(Obstacle::Busy);
+            backoff.next(BackoffReason::Busy);
         }
-        assert!(backoff.next(Obstacle::Store) <= Duration::from_millis(20));
+        assert!(backoff.next(BackoffReason::Store) <= Duration::from_millis(20));
     }
 
     #[test]
-    fn seeds_decide_and_nothing_else() {
+    fn delays_are_determined_by_seed() {
         let waits = |seed| {
             let mut backoff = Backoff::new(seed);
-            [(); 20].map(|()| backoff.next(Obstacle::NoLeader))
+            [(); 20].map(|()| backoff.next(BackoffReason::NoLeader))
         };
         assert_eq!(waits(1), waits(1));
         assert_ne!(waits(1), waits(2));
     }
 
     #[test]
-    fn the_generator_has_its_published_numbers() {
+    fn splitmix64_matches_reference_values() {
         let mut state = 1234567;
         assert_eq!(splitmix64(&mut state), 6457827717110365317);
         assert_eq!(splitmix64(&mut state), 3203168211198807973);

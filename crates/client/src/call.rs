@@ -23,13 +23,15 @@ use types::{Bytes, Code, KeyRange, RegionError, key::display, limits};
 
 use crate::{
     Error, KeyLayout, RegionCache,
-    backoff::{Backoff, Obstacle, splitmix64},
-    raw::{self, Anchor, Merge},
+    backoff::{Backoff, BackoffReason, splitmix64},
+    raw::{self, Merge, RoutingKey},
     region_cache::Located,
-    request::{Answer, Effect, Failure, Question, Reply, Request, RouteReply, StoreError, Target},
+    request::{
+        Effect, Failure, Reply, Request, Response, RouteQuery, RouteReply, StoreError, Target,
+    },
     txn::{
         command::Command,
-        plan::{self, About},
+        plan::{self, CommandSubject},
     },
 };
 
@@ -68,7 +70,11 @@ impl Default for CallOptions {
 
 /// Identifies the sub-request of a call that an input or output refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct PieceId(usize);
+pub struct SubRequestId(usize);
+
+/// The former name of [`SubRequestId`].
+#[deprecated(note = "renamed to `SubRequestId`")]
+pub use SubRequestId as PieceId;
 
 /// An event that the driver passes to [`Call::step`].
 #[derive(Clone, Debug)]
@@ -76,13 +82,13 @@ pub enum Input {
     /// Starts the call. Must be the first input, and must be passed only once.
     Start,
     /// A store responded to [`Output::Send`].
-    Reply(PieceId, Reply),
+    Reply(SubRequestId, Reply),
     /// An [`Output::Send`] request could not be sent or received no response.
-    Failed(PieceId, Failure),
+    Failed(SubRequestId, Failure),
     /// The result of an [`Output::Ask`] query to the scheduler.
-    Route(PieceId, RouteReply),
+    Route(SubRequestId, RouteReply),
     /// An [`Output::Wait`] timer expired.
-    Timer(PieceId),
+    Timer(SubRequestId),
 }
 
 /// An action that the driver must perform for a [`Call`].
@@ -92,7 +98,7 @@ pub enum Output {
     /// `timeout`.
     Send {
         /// The sub-request id to pass back with the result.
-        piece: PieceId,
+        piece: SubRequestId,
         /// The destination store and region.
         target: Target,
         /// The request to send.
@@ -103,26 +109,26 @@ pub enum Output {
     /// Query the scheduler for a route. Report an error if there is no response within `timeout`.
     Ask {
         /// The sub-request id to pass back with the result.
-        piece: PieceId,
+        piece: SubRequestId,
         /// The route query to send.
-        question: Question,
+        question: RouteQuery,
         /// How long to wait for the response.
         timeout: Duration,
     },
     /// Start a timer, and pass [`Input::Timer`] when it expires.
     Wait {
         /// The sub-request id to pass back when the timer expires.
-        piece: PieceId,
+        piece: SubRequestId,
         /// How long to wait.
         duration: Duration,
     },
     /// The call has finished with this result.
-    Done(Result<Answer, Error>),
+    Done(Result<Response, Error>),
 }
 
 /// A request for one region, together with its retry state.
 #[derive(Debug)]
-struct Piece {
+struct SubRequest {
     /// The remaining work, expressed in request keys.
     request: Request,
     /// The in-flight request and its target, if any.
@@ -137,9 +143,9 @@ struct Piece {
     /// Whether a store may have received an earlier attempt.
     is_retry: bool,
     /// The number of route queries since the last send. See `ROUTE_QUERIES_MAX`.
-    questions: u32,
+    route_queries: u32,
     /// The most recent route query.
-    asked: Option<Question>,
+    last_query: Option<RouteQuery>,
 }
 
 #[derive(Debug)]
@@ -151,11 +157,11 @@ struct Sent {
 /// The maximum number of consecutive route queries before backing off. Resolving a region, its
 /// leader's store and the store's address can take three queries, and the region may change in the
 /// meantime.
-const QUESTIONS_MAX: u32 = 6;
+const ROUTE_QUERIES_MAX: u32 = 6;
 
-impl Piece {
-    fn new(request: Request, seed: u64) -> Piece {
-        Piece {
+impl SubRequest {
+    fn new(request: Request, seed: u64) -> SubRequest {
+        SubRequest {
             request,
             sent: None,
             page: limits::CLIENT_SCAN_PAGE,
@@ -163,19 +169,19 @@ impl Piece {
             first_error: None,
             maybe_executed: None,
             is_retry: false,
-            questions: 0,
-            asked: None,
+            route_queries: 0,
+            last_query: None,
         }
     }
 
     /// Creates a sub-request for keys split off from this batch. It inherits this sub-request's
     /// retry history.
-    fn rest(&mut self, request: Request) -> Piece {
-        Piece {
+    fn split_off(&mut self, request: Request) -> SubRequest {
+        SubRequest {
             first_error: self.first_error.clone(),
             maybe_executed: self.maybe_executed.clone(),
             is_retry: self.is_retry,
-            ..Piece::new(request, self.backoff.fork())
+            ..SubRequest::new(request, self.backoff.fork())
         }
     }
 }
@@ -192,9 +198,9 @@ pub struct Call {
     started: Duration,
     deadline: Duration,
     /// The in-flight sub-requests, indexed by `SubRequestId`. Free slots are reused.
-    pieces: Vec<Option<Piece>>,
-    under_way: usize,
-    queue: VecDeque<Piece>,
+    sub_requests: Vec<Option<SubRequest>>,
+    in_flight: usize,
+    queue: VecDeque<SubRequest>,
     merge: Merge,
     random: u64,
     done: bool,
@@ -212,8 +218,8 @@ impl Call {
             request: Some(request),
             started: Duration::ZERO,
             deadline: Duration::ZERO,
-            pieces: Vec::new(),
-            under_way: 0,
+            sub_requests: Vec::new(),
+            in_flight: 0,
             queue: VecDeque::new(),
             random: seed,
             done: false,
@@ -232,28 +238,30 @@ impl Call {
         if self.done {
             return;
         }
-        let mut turn = Turn { now, cache, outputs };
+        let mut ctx = StepContext { now, cache, outputs };
         let result = match input {
             Input::Start => self.on_start(now),
-            Input::Reply(id, reply) => self.on_reply(id, reply, &mut turn),
-            Input::Failed(id, failure) => self.on_failure(id, failure, &mut turn),
-            Input::Route(id, reply) => self.on_route(id, reply, &mut turn),
-            Input::Timer(id) => self.place(id, &mut turn),
+            Input::Reply(id, reply) => self.on_reply(id, reply, &mut ctx),
+            Input::Failed(id, failure) => self.on_failure(id, failure, &mut ctx),
+            Input::Route(id, reply) => self.on_route(id, reply, &mut ctx),
+            Input::Timer(id) => self.dispatch(id, &mut ctx),
         };
-        if let Err(error) = result.and_then(|()| self.fill(&mut turn)) {
+        if let Err(error) = result.and_then(|()| self.dispatch_queued(&mut ctx)) {
             return self.finish(Err(error), outputs);
         }
-        if self.under_way == 0 {
+        if self.in_flight == 0 {
             let who = "this client".to_owned();
-            let answer =
-                self.merge.finish().ok_or(Error::BadAnswer { who, what: "the call finished without a result".to_owned() });
-            self.finish(answer, outputs);
+            let response = self.merge.finish().ok_or(Error::BadAnswer {
+                who,
+                what: "the call finished without a result".to_owned(),
+            });
+            self.finish(response, outputs);
         }
     }
 
-    fn finish(&mut self, result: Result<Answer, Error>, outputs: &mut Vec<Output>) {
+    fn finish(&mut self, result: Result<Response, Error>, outputs: &mut Vec<Output>) {
         self.done = true;
-        self.pieces.clear();
+        self.sub_requests.clear();
         self.queue.clear();
         outputs.push(Output::Done(result));
     }
@@ -264,114 +272,126 @@ impl Call {
         self.deadline = now.saturating_add(self.options.timeout);
         for request in raw::prepare(request, self.layout)? {
             let seed = splitmix64(&mut self.random);
-            self.queue.push_back(Piece::new(request, seed));
+            self.queue.push_back(SubRequest::new(request, seed));
         }
         Ok(())
     }
 
     /// Dispatches queued sub-requests, up to the concurrency limit.
-    fn fill(&mut self, turn: &mut Turn<'_>) -> Result<(), Error> {
-        while self.under_way < limits::CLIENT_REQUESTS_MAX {
-            let Some(piece) = self.queue.pop_front() else { break };
-            let slot = self.pieces.iter().position(Option::is_none).unwrap_or_else(|| {
-                self.pieces.push(None);
-                self.pieces.len() - 1
+    fn dispatch_queued(&mut self, ctx: &mut StepContext<'_>) -> Result<(), Error> {
+        while self.in_flight < limits::CLIENT_REQUESTS_MAX {
+            let Some(sub_request) = self.queue.pop_front() else { break };
+            let slot = self.sub_requests.iter().position(Option::is_none).unwrap_or_else(|| {
+                self.sub_requests.push(None);
+                self.sub_requests.len() - 1
             });
-            self.pieces[slot] = Some(piece);
-            self.under_way += 1;
-            self.place(PieceId(slot), turn)?;
+            self.sub_requests[slot] = Some(sub_request);
+            self.in_flight += 1;
+            self.dispatch(SubRequestId(slot), ctx)?;
         }
         Ok(())
     }
 
     /// Sends a sub-request to its region, or queries the scheduler if the route is not cached.
-    fn place(&mut self, id: PieceId, turn: &mut Turn<'_>) -> Result<(), Error> {
-        let Some(piece) = self.pieces.get_mut(id.0).and_then(Option::as_mut) else { return Ok(()) };
-        let left = self.deadline.saturating_sub(turn.now);
+    fn dispatch(&mut self, id: SubRequestId, ctx: &mut StepContext<'_>) -> Result<(), Error> {
+        let Some(sub_request) = self.sub_requests.get_mut(id.0).and_then(Option::as_mut) else {
+            return Ok(());
+        };
+        let left = self.deadline.saturating_sub(ctx.now);
         if left.is_zero() {
-            return Err(self.give_up(id, turn.now));
+            return Err(self.give_up(id, ctx.now));
         }
 
-        let located = match raw::anchor(&piece.request) {
-            Anchor::At(key) => turn.cache.locate(&self.layout.region_key(&key)),
-            Anchor::Before(end) if end.is_empty() => turn.cache.locate_before(&[]),
-            Anchor::Before(end) => turn.cache.locate_before(&self.layout.region_key(&end)),
+        let located = match raw::routing_key(&sub_request.request) {
+            RoutingKey::At(key) => ctx.cache.locate(&self.layout.region_key(&key)),
+            RoutingKey::Before(end) if end.is_empty() => ctx.cache.locate_before(&[]),
+            RoutingKey::Before(end) => ctx.cache.locate_before(&self.layout.region_key(&end)),
         };
         let location = match located {
             Located::At(location) => location,
-            Located::Ask(_) if piece.questions >= QUESTIONS_MAX => {
-                piece.questions = 0;
+            Located::Ask(_) if sub_request.route_queries >= ROUTE_QUERIES_MAX => {
+                sub_request.route_queries = 0;
                 let message = "inconsistent region routes".to_owned();
                 let error = Error::Scheduler { code: Code::RegionNotFound, message };
-                return self.wait(id, Obstacle::Scheduler, Duration::ZERO, error, turn);
+                return self.back_off(id, BackoffReason::Scheduler, Duration::ZERO, error, ctx);
             }
-            Located::Ask(question) => {
-                piece.questions += 1;
-                let question = match question {
+            Located::Ask(query) => {
+                sub_request.route_queries += 1;
+                let query = match query {
                     // The same query did not help last time, so the region that started at `end` no
                     // longer exists. Look up the region that contains `end` instead.
-                    Question::RegionBefore(end)
-                        if piece.asked == Some(Question::RegionBefore(end.clone())) =>
+                    RouteQuery::RegionBefore(end)
+                        if sub_request.last_query
+                            == Some(RouteQuery::RegionBefore(end.clone())) =>
                     {
-                        Question::RegionOf(end)
+                        RouteQuery::RegionOf(end)
                     }
                     other => other,
                 };
-                piece.asked = Some(question.clone());
-                turn.outputs.push(Output::Ask { piece: id, question, timeout: left });
+                sub_request.last_query = Some(query.clone());
+                ctx.outputs.push(Output::Ask { piece: id, question: query, timeout: left });
                 return Ok(());
             }
         };
 
-        let fitted = raw::fit(&piece.request, &location.range, piece.page, self.layout);
+        let fitted = raw::fit(&sub_request.request, &location.range, sub_request.page, self.layout);
         let (mut part, rest) = match fitted {
             Ok(fitted) => fitted,
             Err(error) => return Err(self.failed(id, error)),
         };
         if let Some(rest) = rest {
-            let rest = piece.rest(rest);
-            piece.request = part.clone();
+            let rest = sub_request.split_off(rest);
+            sub_request.request = part.clone();
             self.queue.push_front(rest);
         }
         let timeout = left.min(self.options.attempt);
         if let Request::Txn(command) = &mut part {
             plan::limit_wait(command, timeout / 2);
-            if piece.is_retry {
+            if sub_request.is_retry {
                 plan::mark_retry(command);
             }
         }
         let mut target = location.target;
         target.context.api_version = self.layout.api_version();
-        piece.questions = 0;
-        piece.sent = Some(Sent { request: part.clone(), target: target.clone() });
-        turn.outputs.push(Output::Send { piece: id, target, request: part, timeout });
+        sub_request.route_queries = 0;
+        sub_request.sent = Some(Sent { request: part.clone(), target: target.clone() });
+        ctx.outputs.push(Output::Send { piece: id, target, request: part, timeout });
         Ok(())
     }
 
-    fn on_reply(&mut self, id: PieceId, reply: Reply, turn: &mut Turn<'_>) -> Result<(), Error> {
-        let Some(piece) = self.pieces.get_mut(id.0).and_then(Option::as_mut) else { return Ok(()) };
-        let Some(sent) = piece.sent.take() else { return Ok(()) };
-        let answer = match reply {
-            Ok(answer) => answer,
-            Err(error) => return self.on_store_error(id, &sent, error, turn),
+    fn on_reply(
+        &mut self,
+        id: SubRequestId,
+        reply: Reply,
+        ctx: &mut StepContext<'_>,
+    ) -> Result<(), Error> {
+        let Some(sub_request) = self.sub_requests.get_mut(id.0).and_then(Option::as_mut) else {
+            return Ok(());
         };
-        match self.merge.absorb(&piece.request, &sent.request, answer, self.layout) {
-            Err(what) => self.on_store_error(id, &sent, StoreError::Nonsense(what), turn),
+        let Some(sent) = sub_request.sent.take() else { return Ok(()) };
+        let response = match reply {
+            Ok(response) => response,
+            Err(error) => return self.on_store_error(id, &sent, error, ctx),
+        };
+        match self.merge.absorb(&sub_request.request, &sent.request, response, self.layout) {
+            Err(what) => self.on_store_error(id, &sent, StoreError::Nonsense(what), ctx),
             Ok(next) => {
-                if piece.first_error.is_some() {
-                    turn.cache.confirm(sent.target.context.region_id, sent.target.store);
+                if sub_request.first_error.is_some() {
+                    ctx.cache.confirm(sent.target.context.region_id, sent.target.store);
                 }
                 match next {
                     // The range operation made progress, so reset the retry state for its next
                     // step.
                     Some(request) => {
-                        *piece =
-                            Piece { page: piece.page, ..Piece::new(request, piece.backoff.fork()) };
-                        self.place(id, turn)
+                        *sub_request = SubRequest {
+                            page: sub_request.page,
+                            ..SubRequest::new(request, sub_request.backoff.fork())
+                        };
+                        self.dispatch(id, ctx)
                     }
                     None => {
-                        self.pieces[id.0] = None;
-                        self.under_way -= 1;
+                        self.sub_requests[id.0] = None;
+                        self.in_flight -= 1;
                         Ok(())
                     }
                 }
@@ -381,21 +401,21 @@ impl Call {
 
     fn on_store_error(
         &mut self,
-        id: PieceId,
+        id: SubRequestId,
         sent: &Sent,
         error: StoreError,
-        turn: &mut Turn<'_>,
+        ctx: &mut StepContext<'_>,
     ) -> Result<(), Error> {
         let error = match error {
             StoreError::Region(error) => error,
             StoreError::NotNow(reason) => {
                 let error = Error::refused(Code::ServerIsBusy, reason);
-                return self.wait(id, Obstacle::NoLeader, Duration::ZERO, error, turn);
+                return self.back_off(id, BackoffReason::NoLeader, Duration::ZERO, error, ctx);
             }
             StoreError::Refused { code: Code::InvalidRequest, .. }
-                if self.ask_for_less(id, sent) =>
+                if self.shrink_read(id, sent) =>
             {
-                return self.place(id, turn);
+                return self.dispatch(id, ctx);
             }
             StoreError::Refused { code, message } => {
                 return Err(self.failed(id, Error::Refused { code, message }));
@@ -412,35 +432,37 @@ impl Call {
                 });
             }
         };
-        if let Some((obstacle, at_least)) = turn.cache.on_region_error(&sent.target, &error) {
-            return self.wait(id, obstacle, at_least, Error::Region(error), turn);
+        if let Some((backoff_reason, at_least)) = ctx.cache.on_region_error(&sent.target, &error) {
+            return self.back_off(id, backoff_reason, at_least, Error::Region(error), ctx);
         }
         match (&error, self.effect) {
-            (RegionError::Undetermined { .. }, Effect::Read) => self.may_have_been_seen(id),
+            (RegionError::Undetermined { .. }, Effect::Read) => self.mark_maybe_received(id),
             (RegionError::Undetermined { reason }, Effect::Decides) => {
-                self.may_have_been_executed(id, reason);
+                self.mark_maybe_executed(id, reason);
             }
             (RegionError::Undetermined { reason }, _) => {
                 return Err(self.undetermined(reason.clone()));
             }
             _ => return Err(self.failed(id, Error::Region(error))),
         }
-        self.wait(id, Obstacle::Busy, Duration::ZERO, Error::Region(error), turn)
+        self.back_off(id, BackoffReason::Busy, Duration::ZERO, Error::Region(error), ctx)
     }
 
     /// Shrinks a read that the store rejected, in case the response exceeded the store's size
     /// limit. The client cannot know the response size in advance. Returns false if the request
     /// cannot be made smaller.
-    fn ask_for_less(&mut self, id: PieceId, sent: &Sent) -> bool {
-        let Some(piece) = self.pieces.get_mut(id.0).and_then(Option::as_mut) else { return false };
+    fn shrink_read(&mut self, id: SubRequestId, sent: &Sent) -> bool {
+        let Some(sub_request) = self.sub_requests.get_mut(id.0).and_then(Option::as_mut) else {
+            return false;
+        };
         match &sent.request {
             Request::Scan { limit: 2.., .. } | Request::Txn(Command::Scan { limit: 2.., .. }) => {
-                piece.page = (piece.page / 8).max(1);
+                sub_request.page = (sub_request.page / 8).max(1);
                 true
             }
-            _ => match raw::halve(&mut piece.request) {
+            _ => match raw::halve(&mut sub_request.request) {
                 Some(half) => {
-                    let half = piece.rest(half);
+                    let half = sub_request.split_off(half);
                     self.queue.push_front(half);
                     true
                 }
@@ -451,13 +473,15 @@ impl Call {
 
     fn on_failure(
         &mut self,
-        id: PieceId,
+        id: SubRequestId,
         failure: Failure,
-        turn: &mut Turn<'_>,
+        ctx: &mut StepContext<'_>,
     ) -> Result<(), Error> {
-        let Some(piece) = self.pieces.get_mut(id.0).and_then(Option::as_mut) else { return Ok(()) };
-        let Some(sent) = piece.sent.take() else { return Ok(()) };
-        turn.cache.on_store_failure(sent.target.context.region_id, sent.target.store);
+        let Some(sub_request) = self.sub_requests.get_mut(id.0).and_then(Option::as_mut) else {
+            return Ok(());
+        };
+        let Some(sent) = sub_request.sent.take() else { return Ok(()) };
+        ctx.cache.on_store_failure(sent.target.context.region_id, sent.target.store);
         let error = Error::StoreUnreachable {
             store: sent.target.store,
             address: sent.target.address.to_string(),
@@ -465,43 +489,43 @@ impl Call {
         };
         if let Failure::NoAnswer(_) = failure {
             match (self.effect, self.options.ambiguous_writes) {
-                (Effect::Read, _) => self.may_have_been_seen(id),
+                (Effect::Read, _) => self.mark_maybe_received(id),
                 (Effect::Decides, _) | (Effect::Idempotent, AmbiguousWrites::Retry) => {
-                    self.may_have_been_executed(id, &error.to_string());
+                    self.mark_maybe_executed(id, &error.to_string());
                 }
                 (Effect::Idempotent, AmbiguousWrites::Report) | (Effect::Once, _) => {
                     return Err(self.undetermined(error.to_string()));
                 }
             }
         }
-        self.wait(id, Obstacle::Store, Duration::ZERO, error, turn)
+        self.back_off(id, BackoffReason::Store, Duration::ZERO, error, ctx)
     }
 
-    fn may_have_been_seen(&mut self, id: PieceId) {
-        if let Some(piece) = self.pieces.get_mut(id.0).and_then(Option::as_mut) {
-            piece.is_retry = true;
+    fn mark_maybe_received(&mut self, id: SubRequestId) {
+        if let Some(sub_request) = self.sub_requests.get_mut(id.0).and_then(Option::as_mut) {
+            sub_request.is_retry = true;
         }
     }
 
-    fn may_have_been_executed(&mut self, id: PieceId, reason: &str) {
-        self.may_have_been_seen(id);
-        if let Some(piece) = self.pieces.get_mut(id.0).and_then(Option::as_mut) {
-            piece.maybe_executed.get_or_insert_with(|| reason.to_owned());
+    fn mark_maybe_executed(&mut self, id: SubRequestId, reason: &str) {
+        self.mark_maybe_received(id);
+        if let Some(sub_request) = self.sub_requests.get_mut(id.0).and_then(Option::as_mut) {
+            sub_request.maybe_executed.get_or_insert_with(|| reason.to_owned());
         }
     }
 
     fn on_route(
         &mut self,
-        id: PieceId,
+        id: SubRequestId,
         reply: RouteReply,
-        turn: &mut Turn<'_>,
+        ctx: &mut StepContext<'_>,
     ) -> Result<(), Error> {
-        let piece = self.pieces.get(id.0).and_then(Option::as_ref);
-        let question = piece.and_then(|piece| piece.asked.as_ref());
-        match turn.cache.on_route(question, reply) {
-            Ok(()) => self.place(id, turn),
+        let sub_request = self.sub_requests.get(id.0).and_then(Option::as_ref);
+        let query = sub_request.and_then(|sub_request| sub_request.last_query.as_ref());
+        match ctx.cache.on_route(query, reply) {
+            Ok(()) => self.dispatch(id, ctx),
             Err(error) if error.is_retryable() => {
-                self.wait(id, Obstacle::Scheduler, Duration::ZERO, error, turn)
+                self.back_off(id, BackoffReason::Scheduler, Duration::ZERO, error, ctx)
             }
             Err(error) => Err(self.failed(id, error)),
         }
@@ -509,33 +533,35 @@ impl Call {
 
     /// Backs off for at least `at_least` before retrying a sub-request. Records `error` if it is
     /// the sub-request's first error.
-    fn wait(
+    fn back_off(
         &mut self,
-        id: PieceId,
-        obstacle: Obstacle,
+        id: SubRequestId,
+        reason: BackoffReason,
         at_least: Duration,
         error: Error,
-        turn: &mut Turn<'_>,
+        ctx: &mut StepContext<'_>,
     ) -> Result<(), Error> {
-        let Some(piece) = self.pieces.get_mut(id.0).and_then(Option::as_mut) else { return Ok(()) };
-        piece.first_error.get_or_insert(error);
-        let duration = piece.backoff.next(obstacle).max(at_least);
-        if self.deadline <= turn.now.saturating_add(duration) {
-            return Err(self.give_up(id, turn.now));
+        let Some(sub_request) = self.sub_requests.get_mut(id.0).and_then(Option::as_mut) else {
+            return Ok(());
+        };
+        sub_request.first_error.get_or_insert(error);
+        let duration = sub_request.backoff.next(reason).max(at_least);
+        if self.deadline <= ctx.now.saturating_add(duration) {
+            return Err(self.give_up(id, ctx.now));
         }
         if duration.is_zero() {
             // The recursion is bounded, because only the first route retry has no delay.
-            return self.place(id, turn);
+            return self.dispatch(id, ctx);
         }
-        turn.outputs.push(Output::Wait { piece: id, duration });
+        ctx.outputs.push(Output::Wait { piece: id, duration });
         Ok(())
     }
 
     /// Returns the error for a call that has reached its deadline.
-    fn give_up(&mut self, id: PieceId, now: Duration) -> Error {
-        let piece = self.pieces.get_mut(id.0).and_then(Option::as_mut);
+    fn give_up(&mut self, id: SubRequestId, now: Duration) -> Error {
+        let sub_request = self.sub_requests.get_mut(id.0).and_then(Option::as_mut);
         let (cause, maybe) =
-            piece.map_or((None, None), |p| (p.first_error.take(), p.maybe_executed.take()));
+            sub_request.map_or((None, None), |p| (p.first_error.take(), p.maybe_executed.take()));
         if let Some(reason) = maybe {
             return self.undetermined(reason);
         }
@@ -547,12 +573,12 @@ impl Call {
 
     /// Returns `error` for a definite failure of this attempt, or `Undetermined` if an earlier
     /// attempt may have been executed.
-    fn failed(&mut self, id: PieceId, error: Error) -> Error {
+    fn failed(&mut self, id: SubRequestId, error: Error) -> Error {
         let maybe = self
-            .pieces
+            .sub_requests
             .get_mut(id.0)
             .and_then(Option::as_mut)
-            .and_then(|piece| piece.maybe_executed.take());
+            .and_then(|sub_request| sub_request.maybe_executed.take());
         match maybe {
             Some(reason) => self.undetermined(format!("{reason}; retry failed: {error}")),
             None => error,
@@ -565,7 +591,7 @@ impl Call {
 }
 
 /// The current time and the external state that one step can modify.
-struct Turn<'a> {
+struct StepContext<'a> {
     now: Duration,
     cache: &'a mut RegionCache,
     outputs: &'a mut Vec<Output>,
@@ -600,10 +626,10 @@ impl Operation {
             Request::Scan { range, .. }
             | Request::DeleteRange { range, .. }
             | Request::Checksum { range } => Subject::Range(range.clone()),
-            Request::Txn(command) => match plan::about(command) {
-                About::Key(key) => Subject::Key(key.clone()),
-                About::Keys(keys) => Subject::Keys(keys),
-                About::Range(range) => Subject::Range(range.clone()),
+            Request::Txn(command) => match plan::subject(command) {
+                CommandSubject::Key(key) => Subject::Key(key.clone()),
+                CommandSubject::Keys(keys) => Subject::Keys(keys),
+                CommandSubject::Range(range) => Subject::Range(range.clone()),
             },
         };
         Operation { name: request.name(), subject }
@@ -623,6 +649,6 @@ impl fmt::Display for Operation {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod mock_cluster;
 #[cfg(test)]
-pub(crate) mod world;
+mod tests;

@@ -42,7 +42,7 @@ pub struct EndpointFailure {
 
 /// Extracts the code and the message from `message [CODE]; try: remedy`. Returns the whole text if
 /// it has no code.
-pub(crate) fn coded(text: &str) -> (Option<Code>, String) {
+pub(crate) fn split_code(text: &str) -> (Option<Code>, String) {
     let found = text.rfind(" [TK").and_then(|at| {
         let (code, _) = text[at + 2..].split_once(']')?;
         Some((Code::parse(code)?, &text[..at]))
@@ -57,7 +57,7 @@ pub(crate) fn coded(text: &str) -> (Option<Code>, String) {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The request failed on every scheduler endpoint.
-    #[error("scheduler unavailable: {}", list(.failures))]
+    #[error("scheduler unavailable: {}", format_failures(.failures))]
     SchedulerUnreachable {
         /// The failure of each endpoint.
         failures: Vec<EndpointFailure>,
@@ -71,7 +71,7 @@ pub enum Error {
         message: String,
     },
     /// A store could not be reached or did not respond.
-    #[error("store {store} at {address} is unreachable: {}", coded(reason).1)]
+    #[error("store {store} at {address} is unreachable: {}", split_code(reason).1)]
     StoreUnreachable {
         /// The store id.
         store: StoreId,
@@ -93,7 +93,7 @@ pub enum Error {
     },
     /// The operation timed out. A single write was definitely not executed, but a batch or range
     /// operation may have been partially applied.
-    #[error("{operation} timed out after {after:?}{}", first(.cause))]
+    #[error("{operation} timed out after {after:?}{}", format_first_error(.cause))]
     Timeout {
         /// A description of the operation.
         operation: String,
@@ -182,14 +182,14 @@ impl Error {
             Error::SchedulerUnreachable { failures } => {
                 // Use an endpoint's code only if all endpoints agree on it. An unreachable endpoint
                 // might have responded differently.
-                let mut codes = failures.iter().map(|failure| coded(&failure.reason).0);
+                let mut codes = failures.iter().map(|failure| split_code(&failure.reason).0);
                 let first = codes.next().flatten();
                 first
                     .filter(|first| codes.all(|code| code == Some(*first)))
                     .unwrap_or(Code::SchedulerUnreachable)
             }
             Error::StoreUnreachable { reason, .. } => {
-                coded(reason).0.unwrap_or(Code::StoreUnreachable)
+                split_code(reason).0.unwrap_or(Code::StoreUnreachable)
             }
             Error::Region(error) => error.code(),
             Error::Scheduler { code, .. } | Error::Refused { code, .. } => *code,
@@ -245,7 +245,8 @@ impl Error {
                 Some("The client and the server use incompatible protocols.")
             }
             _ if self.is_leaderless() => Some(
-                "The scheduler is reachable but has no leader. An election requires a majority of its members.",
+                "The scheduler is reachable but has no leader. An election requires a majority of \
+                 its members.",
             ),
             _ => None,
         }
@@ -255,10 +256,12 @@ impl Error {
     pub fn help(&self) -> &'static str {
         match self {
             Error::BadAnswer { .. } => {
-                "check that the address belongs to a TiKV-compatible cluster; if so, report a bug with the client and server versions"
+                "check that the address belongs to a TiKV-compatible cluster; if so, report a bug \
+                 with the client and server versions"
             }
             _ if self.is_leaderless() => {
-                "restart the other scheduler members; only if their data is lost, run: tinykv recover scheduler"
+                "restart the other scheduler members; only if their data is lost, run: tinykv \
+                 recover scheduler"
             }
             other => other.code().entry().remedy,
         }
@@ -276,16 +279,16 @@ impl Error {
     }
 }
 
-fn list(failures: &[EndpointFailure]) -> String {
+fn format_failures(failures: &[EndpointFailure]) -> String {
     if failures.is_empty() {
         return "no endpoints given".to_owned();
     }
     let failures: Vec<String> =
-        failures.iter().map(|f| format!("{} {}", f.endpoint, coded(&f.reason).1)).collect();
+        failures.iter().map(|f| format!("{} {}", f.endpoint, split_code(&f.reason).1)).collect();
     failures.join(", ")
 }
 
-fn first(cause: &Option<Box<Error>>) -> String {
+fn format_first_error(cause: &Option<Box<Error>>) -> String {
     cause.as_ref().map_or_else(String::new, |cause| format!("; first error: {cause}"))
 }
 
@@ -294,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_out_shows_its_first_cause_and_has_its_code() {
+    fn timeout_reports_first_cause_and_its_code() {
         let cause = Error::StoreUnreachable {
             store: StoreId(1),
             address: "127.0.0.1:20160".to_owned(),
@@ -307,7 +310,8 @@ mod tests {
         };
         assert_eq!(
             error.to_string(),
-            "put hello timed out after 10s; first error: store 1 at 127.0.0.1:20160 is unreachable: refused"
+            "put hello timed out after 10s; first error: store 1 at 127.0.0.1:20160 is \
+             unreachable: refused"
         );
         assert_eq!((error.code(), error.kind()), (Code::StoreUnreachable, Kind::Unavailable));
         let error = Error::Timeout {
@@ -320,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn each_address_has_a_reason_of_its_own() {
+    fn each_endpoint_reports_its_own_failure() {
         let failure = |endpoint: &str, reason: &str| EndpointFailure {
             endpoint: endpoint.to_owned(),
             reason: reason.to_owned(),
@@ -339,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_all_addresses_say_is_what_is_wrong() {
+    fn code_shared_by_all_endpoints_is_used() {
         let error = |reasons: &[&str]| {
             let failure = |reason: &&str| EndpointFailure {
                 endpoint: "h:1".to_owned(),
@@ -356,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_outcome_is_not_retryable() {
+    fn undetermined_is_not_retryable() {
         for error in [
             Error::Undetermined {
                 operation: "put a".to_owned(),
@@ -371,14 +375,17 @@ mod tests {
     }
 
     #[test]
-    fn a_scheduler_without_a_majority_is_not_called_absent() {
+    fn leaderless_scheduler_has_specific_cause_and_help() {
         let failed = |reasons: [&str; 2]| {
             let failure =
                 |reason: &str| EndpointFailure { endpoint: "a:1".into(), reason: reason.into() };
             Error::SchedulerUnreachable { failures: reasons.map(failure).into() }
         };
         assert_eq!(failed(["refused", "refused"]).cause(), None);
-        let alone = failed(["refused", "not leader"]);
-        assert!(alone.cause().is_some() && alone.help().starts_with("restart the other scheduler members"));
+        let leaderless = failed(["refused", "not leader"]);
+        assert!(
+            leaderless.cause().is_some()
+                && leaderless.help().starts_with("restart the other scheduler members")
+        );
     }
 }

@@ -166,7 +166,7 @@ mod tests {
     const V2: KeyLayout = KeyLayout::RawV2 { keyspace: 0x010203 };
 
     #[test]
-    fn v1_leaves_keys_alone() {
+    fn raw_v1_keys_are_unchanged() {
         let layout = KeyLayout::raw(ApiMode::V1Ttl);
         assert_eq!(layout, KeyLayout::raw(ApiMode::V1));
         let user = Bytes::from_static(b"a\xff");
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn v2_adds_its_prefix_and_finds_regions_by_the_encoded_key() {
+    fn v2_prefixes_keys_and_encodes_region_keys() {
         let request = V2.request_key("key".into());
         assert_eq!(&request[..], b"r\x01\x02\x03key");
         assert_eq!(V2.region_key(&request), key::encode(b"r\x01\x02\x03key"));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn v2_ranges_stay_inside_of_their_keyspace() {
+    fn v2_ranges_stay_within_keyspace() {
         let all = V2.request_range(KeyRange::all());
         assert_eq!(all, KeyRange::new(&b"r\x01\x02\x03"[..], &b"r\x01\x02\x04"[..]));
         let last =
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_of_v1_have_plain_keys_and_encoded_regions() {
+    fn txn_v1_encodes_only_region_keys() {
         let layout = KeyLayout::txn(ApiMode::V1);
         let user = Bytes::from_static(b"a");
         assert_eq!(layout.request_key(user.clone()), user);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_keeps_the_order() {
+    fn all_key_forms_preserve_order() {
         let keys: [&[u8]; 7] = [b"", b"\0", b"a", b"a\0", b"aaaaaaaa", b"aaaaaaaa\0", b"\xff"];
         let txn_v2 = KeyLayout::TxnV2 { keyspace: 0x010203 };
         for layout in [KeyLayout::RawV1, V2, KeyLayout::TxnV1, txn_v2] {

@@ -1,8 +1,8 @@
 //! Keyspaces, and the key ranges that hold data in API mode v2.
 //!
-//! A v2 cluster stores raw keys under `r` and transactional keys under `x`, each followed by a three-byte keyspace id. Stores
-//! do not check that the id is registered. TiDB and TinySQL without a keyspace write keys that start with `m` or `t`, and
-//! they send API version V1.
+//! A v2 cluster stores raw keys under `r` and transactional keys under `x`, each followed by a
+//! three-byte keyspace id. Stores do not check that the id is registered. TiDB and TinySQL without
+//! a keyspace write keys that start with `m` or `t`, and they send API version V1.
 
 use std::collections::BTreeMap;
 

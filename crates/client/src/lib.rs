@@ -42,14 +42,19 @@ pub use keyspace::Keyspace;
 pub use mutants::MUTANTS;
 pub use raw::chunks;
 pub use region_cache::RegionCache;
-pub use request::{Answer, Checksum, Direction, LastingPair, Pair, Request, TimeToLive};
+#[allow(deprecated, reason = "released name")]
+pub use request::{Answer, LastingPair};
+pub use request::{Checksum, Direction, ExpiringPair, Pair, Request, Response, TimeToLive};
 pub use types::KeyspaceState;
 
 #[cfg(feature = "grpc")]
 pub use ::tls::{Files as CertificateFiles, Security};
 #[cfg(feature = "grpc")]
+#[allow(deprecated, reason = "released name")]
+pub use shell::Written;
+#[cfg(feature = "grpc")]
 pub use shell::{
     Client, ClusterState, FeatureLevels, MemberInfo, Options, RawClient, RawExport, RegionInfo,
-    Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats, Transaction, TxnClient, Written, dial,
-    scheduler, wire,
+    Snapshot, StoreInfo, StoreLevel, StoreState, StoreStats, Transaction, TxnClient, WrittenKeys,
+    dial, scheduler, wire,
 };

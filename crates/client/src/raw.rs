@@ -17,16 +17,16 @@ use types::{Bytes, Code, KeyRange, key, limits};
 
 use crate::{
     Error, KeyLayout, Result,
-    request::{Answer, Checksum, Direction, Pair, Request},
+    request::{Checksum, Direction, Pair, Request, Response},
     txn::{
-        command::{Answered, Reply},
+        command::{Reply, TxnResponse},
         plan,
     },
 };
 
 /// The request key used to look up a request's region.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Anchor {
+pub(crate) enum RoutingKey {
     /// Selects the region that contains the key.
     At(Bytes),
     /// Selects the region that contains the keys immediately before this key. An empty key selects
@@ -97,8 +97,11 @@ pub(crate) fn prepare(request: Request, layout: KeyLayout) -> Result<Vec<Request
 
 pub(crate) fn check_key(key: &Bytes) -> Result<()> {
     if key.len() > limits::KEY_BYTES_MAX {
-        let message =
-            format!("key is too large: {} bytes, the limit is {}", key.len(), limits::KEY_BYTES_MAX);
+        let message = format!(
+            "key is too large: {} bytes, the limit is {}",
+            key.len(),
+            limits::KEY_BYTES_MAX
+        );
         return Err(Error::refused(Code::KeyTooLarge, message));
     }
     Ok(())
@@ -141,23 +144,23 @@ pub fn chunks<T>(items: Vec<T>, size: impl Fn(&T) -> usize) -> impl Iterator<Ite
 }
 
 /// Returns the key used to look up the region for `request`.
-pub(crate) fn anchor(request: &Request) -> Anchor {
-    let first = |key: Option<&Bytes>| Anchor::At(key.cloned().unwrap_or_default());
+pub(crate) fn routing_key(request: &Request) -> RoutingKey {
+    let first = |key: Option<&Bytes>| RoutingKey::At(key.cloned().unwrap_or_default());
     match request {
         Request::Get { key, .. }
         | Request::Put { key, .. }
         | Request::Delete { key, .. }
         | Request::CompareAndSwap { key, .. }
-        | Request::Ttl { key, .. } => Anchor::At(key.clone()),
+        | Request::Ttl { key, .. } => RoutingKey::At(key.clone()),
         Request::BatchGet { keys, .. } | Request::BatchDelete { keys, .. } => first(keys.first()),
         Request::BatchPut { pairs, .. } => first(pairs.first().map(|pair| &pair.key)),
         Request::Scan { range, direction: Direction::Reverse, .. } => {
-            Anchor::Before(range.end.clone())
+            RoutingKey::Before(range.end.clone())
         }
         Request::Scan { range, .. }
         | Request::DeleteRange { range, .. }
-        | Request::Checksum { range } => Anchor::At(range.start.clone()),
-        Request::Txn(command) => plan::anchor(command),
+        | Request::Checksum { range } => RoutingKey::At(range.start.clone()),
+        Request::Txn(command) => plan::routing_key(command),
     }
 }
 
@@ -174,16 +177,16 @@ pub(crate) fn fit(
         let (part, rest) = plan::fit(command, region, page, layout)?;
         return Ok((Request::Txn(part), rest.map(Request::Txn)));
     }
-    let here = |key: &Bytes| region.contains(&layout.region_key(key));
+    let in_region = |key: &Bytes| region.contains(&layout.region_key(key));
     let mut part = request.clone();
     let rest = match &mut part {
         Request::BatchGet { cf, keys } => {
-            split(keys, here).map(|keys| Request::BatchGet { cf: *cf, keys })
+            split(keys, in_region).map(|keys| Request::BatchGet { cf: *cf, keys })
         }
         Request::BatchDelete { cf, keys } => {
-            split(keys, here).map(|keys| Request::BatchDelete { cf: *cf, keys })
+            split(keys, in_region).map(|keys| Request::BatchDelete { cf: *cf, keys })
         }
-        Request::BatchPut { cf, pairs, ttl_secs } => split(pairs, |pair| here(&pair.key))
+        Request::BatchPut { cf, pairs, ttl_secs } => split(pairs, |pair| in_region(&pair.key))
             .map(|pairs| Request::BatchPut { cf: *cf, pairs, ttl_secs: *ttl_secs }),
         Request::Scan { range, limit, .. } => {
             *limit = (*limit).min(page);
@@ -206,8 +209,8 @@ pub(crate) fn fit(
 
 /// Keeps the leading items that satisfy `in_region` and returns the rest, if any. `items` must be
 /// sorted.
-pub(crate) fn split<T>(items: &mut Vec<T>, here: impl Fn(&T) -> bool) -> Option<Vec<T>> {
-    let rest = items.split_off(items.partition_point(here));
+pub(crate) fn split<T>(items: &mut Vec<T>, in_region: impl Fn(&T) -> bool) -> Option<Vec<T>> {
+    let rest = items.split_off(items.partition_point(in_region));
     (!rest.is_empty()).then_some(rest)
 }
 
@@ -237,7 +240,7 @@ pub(crate) fn halve(request: &mut Request) -> Option<Request> {
 #[derive(Debug)]
 pub(crate) enum Merge {
     /// The response to a point operation.
-    Single(Option<Answer>),
+    Single(Option<Response>),
     /// The keys of a batch get in the caller's order, and the values found so far by user key.
     Values { wanted: Vec<Bytes>, found: HashMap<Bytes, Bytes> },
     /// The pairs scanned so far, in scan order.
@@ -247,7 +250,7 @@ pub(crate) enum Merge {
     /// The combined checksum of the disjoint ranges processed so far.
     Checksum(Checksum),
     /// The merged responses to a transactional command.
-    Txn(Option<Answered>),
+    Txn(Option<TxnResponse>),
 }
 
 impl Merge {
@@ -280,45 +283,45 @@ impl Merge {
         &mut self,
         request: &Request,
         sent: &Request,
-        answer: Answer,
+        response: Response,
         layout: KeyLayout,
     ) -> Result<Option<Request>, String> {
-        match (self, sent, answer) {
-            (Merge::Single(slot), Request::Get { .. }, answer @ Answer::Value(_))
-            | (Merge::Single(slot), Request::Ttl { .. }, answer @ Answer::Ttl(_))
+        match (self, sent, response) {
+            (Merge::Single(slot), Request::Get { .. }, response @ Response::Value(_))
+            | (Merge::Single(slot), Request::Ttl { .. }, response @ Response::Ttl(_))
             | (
                 Merge::Single(slot),
                 Request::CompareAndSwap { .. },
-                answer @ Answer::Swapped { .. },
+                response @ Response::Swapped { .. },
             ) => {
-                *slot = Some(answer);
+                *slot = Some(response);
                 Ok(None)
             }
-            (Merge::Values { found, .. }, Request::BatchGet { .. }, Answer::Pairs(pairs)) => {
+            (Merge::Values { found, .. }, Request::BatchGet { .. }, Response::Pairs(pairs)) => {
                 for pair in pairs {
                     found.insert(user_key(&pair.key, layout)?, pair.value);
                 }
                 Ok(None)
             }
-            (Merge::Pairs(merged), Request::Scan { range, limit, .. }, Answer::Pairs(pairs)) => {
+            (Merge::Pairs(merged), Request::Scan { range, limit, .. }, Response::Pairs(pairs)) => {
                 let mut next = request.clone();
                 let Request::Scan { range: left, limit: wanted, direction, .. } = &mut next else {
                     return Err("got pairs for a request that is not a scan".to_owned());
                 };
-                let goes_on = after_page((left, wanted, *direction), range, *limit, &pairs)?;
-                let next = goes_on.then_some(next);
+                let has_more = after_page((left, wanted, *direction), range, *limit, &pairs)?;
+                let next = has_more.then_some(next);
                 for pair in pairs {
                     merged.push(Pair { key: user_key(&pair.key, layout)?, value: pair.value });
                 }
                 Ok(next)
             }
-            (Merge::Checksum(sum), Request::Checksum { range }, Answer::Checksum(part)) => {
+            (Merge::Checksum(sum), Request::Checksum { range }, Response::Checksum(part)) => {
                 sum.crc64_xor ^= part.crc64_xor;
                 sum.pairs = sum.pairs.saturating_add(part.pairs);
                 sum.bytes = sum.bytes.saturating_add(part.bytes);
                 Ok(after_range(request, range))
             }
-            (Merge::Done, Request::DeleteRange { range, .. }, Answer::Done) => {
+            (Merge::Done, Request::DeleteRange { range, .. }, Response::Done) => {
                 Ok(after_range(request, range))
             }
             (
@@ -327,13 +330,13 @@ impl Merge {
                 | Request::BatchPut { .. }
                 | Request::Delete { .. }
                 | Request::BatchDelete { .. },
-                Answer::Done,
+                Response::Done,
             ) => Ok(None),
-            (Merge::Txn(merged), Request::Txn(sent), Answer::Txn(answered)) => {
+            (Merge::Txn(merged), Request::Txn(sent), Response::Txn(txn_response)) => {
                 let Request::Txn(command) = request else {
                     return Err(format!("unexpected response type for {}", request.name()));
                 };
-                let next = plan::absorb(merged, command, sent, *answered, layout)?;
+                let next = plan::absorb(merged, command, sent, *txn_response, layout)?;
                 Ok(next.map(Request::Txn))
             }
             (_, sent, _) => Err(format!("unexpected response type for {}", sent.name())),
@@ -342,20 +345,20 @@ impl Merge {
 
     /// Returns the merged result after all requests have completed. Returns `None` if a point
     /// operation has no response, which `absorb` rules out.
-    pub(crate) fn finish(&mut self) -> Option<Answer> {
+    pub(crate) fn finish(&mut self) -> Option<Response> {
         match self {
-            Merge::Single(answer) => answer.take(),
+            Merge::Single(response) => response.take(),
             Merge::Values { wanted, found } => {
                 let pair = |key: Bytes| found.get(&key).cloned().map(|value| Pair { key, value });
-                Some(Answer::Pairs(wanted.drain(..).filter_map(pair).collect()))
+                Some(Response::Pairs(wanted.drain(..).filter_map(pair).collect()))
             }
-            Merge::Pairs(pairs) => Some(Answer::Pairs(std::mem::take(pairs))),
-            Merge::Done => Some(Answer::Done),
-            Merge::Checksum(sum) => Some(Answer::Checksum(*sum)),
+            Merge::Pairs(pairs) => Some(Response::Pairs(std::mem::take(pairs))),
+            Merge::Done => Some(Response::Done),
+            Merge::Checksum(sum) => Some(Response::Checksum(*sum)),
             // Only a read can be empty and complete without sending a request.
             Merge::Txn(merged) => {
-                let nothing = || Answered::ok(Reply::Pairs(Vec::new()));
-                Some(Answer::Txn(Box::new(merged.take().unwrap_or_else(nothing))))
+                let nothing = || TxnResponse::ok(Reply::Pairs(Vec::new()));
+                Some(Response::Txn(Box::new(merged.take().unwrap_or_else(nothing))))
             }
         }
     }

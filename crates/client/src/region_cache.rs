@@ -29,8 +29,8 @@ use types::{
 
 use crate::{
     Error,
-    backoff::Obstacle,
-    request::{Question, Route, RouteReply, Target},
+    backoff::BackoffReason,
+    request::{Route, RouteQuery, RouteReply, Target},
 };
 
 /// The result of a region cache lookup.
@@ -40,7 +40,7 @@ pub enum Located {
     At(Location),
     /// A cache miss. The caller must send this query to the scheduler and pass the reply to
     /// [`RegionCache::on_route`].
-    Ask(Question),
+    Ask(RouteQuery),
 }
 
 /// A region's key range and the target for its requests.
@@ -60,7 +60,7 @@ struct Entry {
     peer: usize,
     /// The number of consecutive peers that failed.
     failed: usize,
-    is_doubted: bool,
+    is_invalidated: bool,
 }
 
 impl Entry {
@@ -73,18 +73,18 @@ impl Entry {
     fn try_next_peer(&mut self) -> bool {
         self.failed += 1;
         let peers = &self.region.peers;
-        if self.failed >= peers.iter().filter(|peer| may_lead(peer)).count() {
+        if self.failed >= peers.iter().filter(|peer| can_be_leader(peer)).count() {
             return false;
         }
-        self.turn();
+        self.advance_peer();
         true
     }
 
-    fn turn(&mut self) {
+    fn advance_peer(&mut self) {
         let peers = &self.region.peers;
         let next = (1..=peers.len())
             .map(|step| (self.peer + step) % peers.len())
-            .find(|&i| may_lead(&peers[i]));
+            .find(|&i| can_be_leader(&peers[i]));
         self.peer = next.expect("cached region must have a non-learner peer");
     }
 }
@@ -93,10 +93,10 @@ impl Entry {
 #[derive(Debug)]
 struct Address {
     address: Arc<str>,
-    is_doubted: bool,
+    is_invalidated: bool,
 }
 
-fn may_lead(peer: &Peer) -> bool {
+fn can_be_leader(peer: &Peer) -> bool {
     peer.role != PeerRole::Learner
 }
 
@@ -129,10 +129,10 @@ impl RegionCache {
         let before =
             self.regions.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
         match before {
-            Some((_, entry)) if entry.region.range.contains(key) && !entry.is_doubted => {
+            Some((_, entry)) if entry.region.range.contains(key) && !entry.is_invalidated => {
                 self.location(entry)
             }
-            _ => Located::Ask(Question::RegionOf(Bytes::copy_from_slice(key))),
+            _ => Located::Ask(RouteQuery::RegionOf(Bytes::copy_from_slice(key))),
         }
     }
 
@@ -142,7 +142,7 @@ impl RegionCache {
         let bound = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
         let before = self.regions.range::<[u8], _>((Bound::Unbounded, bound)).next_back();
         if let Some((_, entry)) = before
-            && !entry.is_doubted
+            && !entry.is_invalidated
         {
             let range = &entry.region.range;
             if range.end.is_empty() || (!end.is_empty() && end <= &range.end[..]) {
@@ -151,24 +151,24 @@ impl RegionCache {
         }
         if end.is_empty() {
             // This key sorts after every valid key, so it falls in the last region.
-            return Located::Ask(Question::RegionOf(vec![0xff; limits::BOUND_BYTES_MAX].into()));
+            return Located::Ask(RouteQuery::RegionOf(vec![0xff; limits::BOUND_BYTES_MAX].into()));
         }
         // The scheduler looks up regions by a contained key. The wanted region contains `end`,
         // unless `end` is the start key of the next region.
         let end = Bytes::copy_from_slice(end);
         Located::Ask(if self.regions.contains_key(&end) {
-            Question::RegionBefore(end)
+            RouteQuery::RegionBefore(end)
         } else {
-            Question::RegionOf(end)
+            RouteQuery::RegionOf(end)
         })
     }
 
     fn location(&self, entry: &Entry) -> Located {
         let region = &entry.region;
         let peer = entry.current();
-        let known = self.addresses.get(&peer.store_id).filter(|known| !known.is_doubted);
+        let known = self.addresses.get(&peer.store_id).filter(|known| !known.is_invalidated);
         let Some(Address { address, .. }) = known else {
-            return Located::Ask(Question::Store(peer.store_id));
+            return Located::Ask(RouteQuery::Store(peer.store_id));
         };
         Located::At(Location {
             target: Target {
@@ -191,16 +191,12 @@ impl RegionCache {
     /// # Errors
     /// Returns the scheduler's error, or [`Error::Scheduler`] if the route is missing or stale. If
     /// the reply is a retryable error, the cache falls back to its invalidated entry.
-    pub fn on_route(
-        &mut self,
-        question: Option<&Question>,
-        reply: RouteReply,
-    ) -> Result<(), Error> {
+    pub fn on_route(&mut self, query: Option<&RouteQuery>, reply: RouteReply) -> Result<(), Error> {
         let route = match reply {
             Ok(route) => route,
             Err(error) => {
-                if let Some(question) = question.filter(|_| error.is_retryable()) {
-                    self.make_do(question);
+                if let Some(query) = query.filter(|_| error.is_retryable()) {
+                    self.fall_back(query);
                 }
                 return Err(error);
             }
@@ -216,17 +212,17 @@ impl RegionCache {
                 (Code::StoreUnreachable, format!("store {store} has no address"))
             }
         };
-        if self.learn(route) { Ok(()) } else { Err(Error::Scheduler { code, message }) }
+        if self.update(route) { Ok(()) } else { Err(Error::Scheduler { code, message }) }
     }
 
     /// Updates the cache with a route from the scheduler. Returns false if the region or store was
     /// not found, or if [`RegionCache::insert`] rejects the region.
-    pub fn learn(&mut self, route: Route) -> bool {
+    pub fn update(&mut self, route: Route) -> bool {
         match route {
             Route::Region { region, leader } => self.insert(region, leader),
             Route::Store { store, address } => {
                 self.addresses
-                    .insert(store, Address { address: address.into(), is_doubted: false });
+                    .insert(store, Address { address: address.into(), is_invalidated: false });
                 true
             }
             Route::NoRegion => false,
@@ -239,43 +235,55 @@ impl RegionCache {
                     .filter(|entry| entry.current().store_id == store)
                     .map(|entry| entry.region.id)
                     .collect();
-                led.into_iter().for_each(|region| self.turn_away_from(region, store));
+                led.into_iter().for_each(|region| self.switch_peer_from(region, store));
                 false
             }
         }
     }
 
+    /// The former name of [`Self::update`].
+    #[deprecated(note = "renamed to `update`")]
+    pub fn learn(&mut self, route: Route) -> bool {
+        self.update(route)
+    }
+
     /// Falls back to cached data when the scheduler cannot serve `query`. The invalidated entry is
     /// used again until it fails once more. If the query is for a store with no cached address, its
     /// regions switch to their next peer.
-    pub fn make_do(&mut self, question: &Question) {
-        let before = match question {
-            Question::Store(store) => {
+    pub fn fall_back(&mut self, query: &RouteQuery) {
+        let before = match query {
+            RouteQuery::Store(store) => {
                 if let Some(known) = self.addresses.get_mut(store) {
-                    known.is_doubted = false;
+                    known.is_invalidated = false;
                 } else {
                     let entries = self.regions.values_mut();
                     entries
                         .filter(|entry| entry.current().store_id == *store)
-                        .for_each(Entry::turn);
+                        .for_each(Entry::advance_peer);
                 }
                 return;
             }
-            Question::RegionOf(key) => Bound::Included(&key[..]),
-            Question::RegionBefore(key) => Bound::Excluded(&key[..]),
+            RouteQuery::RegionOf(key) => Bound::Included(&key[..]),
+            RouteQuery::RegionBefore(key) => Bound::Excluded(&key[..]),
         };
         let entry = self.regions.range_mut::<[u8], _>((Bound::Unbounded, before)).next_back();
         if let Some((_, entry)) = entry {
-            (entry.is_doubted, entry.failed) = (false, 0);
+            (entry.is_invalidated, entry.failed) = (false, 0);
         }
+    }
+
+    /// The former name of [`Self::fall_back`].
+    #[deprecated(note = "renamed to `fall_back`")]
+    pub fn make_do(&mut self, query: &RouteQuery) {
+        self.fall_back(query)
     }
 
     /// Inserts a region and evicts the regions that it overlaps. Returns false if a newer valid
     /// entry overlaps it, or if it has no peer that can be leader.
     pub fn insert(&mut self, region: Region, leader: Option<StoreId>) -> bool {
-        let Some(first) = region.peers.iter().position(may_lead) else { return false };
+        let Some(first) = region.peers.iter().position(can_be_leader) else { return false };
         let known = self.starts.get(&region.id).and_then(|start| self.regions.get(start));
-        let known = known.filter(|known| !known.is_doubted);
+        let known = known.filter(|known| !known.is_invalidated);
         let older = |known: &Entry| {
             let (known, new) = (known.region.epoch, region.epoch);
             new.conf_ver < known.conf_ver || new.version < known.version
@@ -284,8 +292,9 @@ impl RegionCache {
             return false;
         }
         let overlapping = self.overlapping(&region.range);
-        let is_newer =
-            |known: &Entry| !known.is_doubted && region.epoch.version < known.region.epoch.version;
+        let is_newer = |known: &Entry| {
+            !known.is_invalidated && region.epoch.version < known.region.epoch.version
+        };
         if overlapping.iter().any(|start| is_newer(&self.regions[start])) {
             return false;
         }
@@ -293,9 +302,9 @@ impl RegionCache {
         let leader =
             leader.and_then(|leader| region.peers.iter().position(|peer| peer.store_id == leader));
         // If no leader is given and the peers are unchanged, keep the previously cached leader.
-        let believed =
+        let cached_leader =
             || known.filter(|known| known.region.peers == region.peers).map(|known| known.peer);
-        let peer = leader.or_else(believed).unwrap_or(first);
+        let peer = leader.or_else(cached_leader).unwrap_or(first);
 
         if let Some(start) = self.starts.remove(&region.id) {
             self.regions.remove(&start);
@@ -312,7 +321,7 @@ impl RegionCache {
         self.starts.insert(region.id, region.range.start.clone());
         self.regions.insert(
             region.range.start.clone(),
-            Entry { region, peer, failed: 0, is_doubted: false },
+            Entry { region, peer, failed: 0, is_invalidated: false },
         );
         true
     }
@@ -338,35 +347,35 @@ impl RegionCache {
         &mut self,
         target: &Target,
         error: &RegionError,
-    ) -> Option<(Obstacle, Duration)> {
+    ) -> Option<(BackoffReason, Duration)> {
         let (region, store) = (target.context.region_id, target.store);
-        let obstacle = match error {
+        let reason = match error {
             RegionError::NotLeader { leader, .. } => {
                 self.on_not_leader(region, store, leader.as_ref())
             }
             RegionError::EpochNotMatch { regions } => {
                 self.on_epoch_not_match(region, store, regions);
-                Obstacle::Route
+                BackoffReason::Route
             }
             RegionError::RegionNotFound { .. } | RegionError::KeyNotInRegion { .. } => {
-                self.doubt(region);
-                Obstacle::Route
+                self.invalidate_region(region);
+                BackoffReason::Route
             }
             RegionError::StoreNotMatch { .. } => {
-                self.doubt_store(store);
-                self.doubt(region);
-                Obstacle::Route
+                self.invalidate_store(store);
+                self.invalidate_region(region);
+                BackoffReason::Route
             }
             RegionError::ServerIsBusy { retry_after, .. } => {
-                return Some((Obstacle::Busy, *retry_after));
+                return Some((BackoffReason::Busy, *retry_after));
             }
-            RegionError::DataIsNotReady { .. } => Obstacle::Busy,
+            RegionError::DataIsNotReady { .. } => BackoffReason::Busy,
             RegionError::Undetermined { .. }
             | RegionError::RaftEntryTooLarge { .. }
             | RegionError::Invalid { .. }
             | RegionError::DiskFull { .. } => return None,
         };
-        Some((obstacle, Duration::ZERO))
+        Some((reason, Duration::ZERO))
     }
 
     /// Handles a `NotLeader` error from `store`, with an optional leader hint. Returns the backoff
@@ -376,14 +385,14 @@ impl RegionCache {
         region: RegionId,
         store: StoreId,
         leader: Option<&Peer>,
-    ) -> Obstacle {
-        let Some(entry) = self.entry_mut(region) else { return Obstacle::Route };
+    ) -> BackoffReason {
+        let Some(entry) = self.entry_mut(region) else { return BackoffReason::Route };
         if entry.current().store_id != store {
-            return Obstacle::Route; // another request has already updated the entry
+            return BackoffReason::Route; // another request has already updated the entry
         }
         let Some(leader) = leader else {
-            entry.is_doubted = !entry.try_next_peer();
-            return Obstacle::NoLeader;
+            entry.is_invalidated = !entry.try_next_peer();
+            return BackoffReason::NoLeader;
         };
         match entry
             .region
@@ -396,22 +405,22 @@ impl RegionCache {
                 entry.failed = 0;
             }
             // The leader is not among the cached peers, so there has been a conf change.
-            None => entry.is_doubted = true,
+            None => entry.is_invalidated = true,
         }
-        Obstacle::Route
+        BackoffReason::Route
     }
 
     /// Handles an `EpochNotMatch` error from `store` by caching the `current` regions. Invalidates
     /// `region` if none of them can be cached.
     pub fn on_epoch_not_match(&mut self, region: RegionId, store: StoreId, current: &[Region]) {
-        let mut helped = false;
+        let mut updated = false;
         for new in current {
             // Assume that the store that reported the new epoch is the leader.
             let leader = new.peer_on(store).map(|peer| peer.store_id);
-            helped |= self.insert(new.clone(), leader);
+            updated |= self.insert(new.clone(), leader);
         }
-        if !helped {
-            self.doubt(region);
+        if !updated {
+            self.invalidate_region(region);
         }
     }
 
@@ -419,14 +428,14 @@ impl RegionCache {
     /// Invalidates the store's address and switches to the region's next peer.
     pub fn on_store_failure(&mut self, region: RegionId, store: StoreId) {
         // The store may have moved to another address.
-        self.doubt_store(store);
-        self.turn_away_from(region, store);
+        self.invalidate_store(store);
+        self.switch_peer_from(region, store);
     }
 
-    fn turn_away_from(&mut self, region: RegionId, store: StoreId) {
+    fn switch_peer_from(&mut self, region: RegionId, store: StoreId) {
         let Some(entry) = self.entry_mut(region) else { return };
         if entry.current().store_id == store {
-            entry.is_doubted = !entry.try_next_peer();
+            entry.is_invalidated = !entry.try_next_peer();
         }
     }
 
@@ -439,17 +448,29 @@ impl RegionCache {
     }
 
     /// Invalidates a store's cached address, so that the next lookup queries the scheduler.
-    pub fn doubt_store(&mut self, store: StoreId) {
+    pub fn invalidate_store(&mut self, store: StoreId) {
         if let Some(known) = self.addresses.get_mut(&store) {
-            known.is_doubted = true;
+            known.is_invalidated = true;
         }
     }
 
+    /// The former name of [`Self::invalidate_store`].
+    #[deprecated(note = "renamed to `invalidate_store`")]
+    pub fn doubt_store(&mut self, store: StoreId) {
+        self.invalidate_store(store)
+    }
+
     /// Invalidates a cached region, so that the next lookup queries the scheduler.
-    pub fn doubt(&mut self, region: RegionId) {
+    pub fn invalidate_region(&mut self, region: RegionId) {
         if let Some(entry) = self.entry_mut(region) {
-            entry.is_doubted = true;
+            entry.is_invalidated = true;
         }
+    }
+
+    /// The former name of [`Self::invalidate_region`].
+    #[deprecated(note = "renamed to `invalidate_region`")]
+    pub fn doubt(&mut self, region: RegionId) {
+        self.invalidate_region(region)
     }
 
     fn entry_mut(&mut self, region: RegionId) -> Option<&mut Entry> {

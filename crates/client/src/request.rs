@@ -9,7 +9,7 @@ use types::{Bytes, Cf, Code, KeyRange, Region, RegionError, RequestContext, Stor
 
 use crate::{
     Error,
-    txn::command::{Answered, Command},
+    txn::command::{Command, TxnResponse},
 };
 
 /// A key-value pair.
@@ -30,7 +30,7 @@ impl Pair {
 
 /// A raw key-value pair with an optional expiry time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LastingPair {
+pub struct ExpiringPair {
     /// The key.
     pub key: Bytes,
     /// The value.
@@ -38,6 +38,10 @@ pub struct LastingPair {
     /// The expiry time in milliseconds since the Unix epoch, or `None` if the pair never expires.
     pub expire_at_ms: Option<u64>,
 }
+
+/// The former name of [`ExpiringPair`].
+#[deprecated(note = "renamed to `ExpiringPair`")]
+pub type LastingPair = ExpiringPair;
 
 /// The direction of a scan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -238,7 +242,7 @@ pub struct Checksum {
 
 /// The response to a successful [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum Response {
     /// The value of a key, or `None` if the key does not exist.
     Value(Option<Bytes>),
     /// The pairs returned by a batch get or a scan.
@@ -257,8 +261,12 @@ pub enum Answer {
     /// The checksum of a range.
     Checksum(Checksum),
     /// The response to a transactional command.
-    Txn(Box<Answered>),
+    Txn(Box<TxnResponse>),
 }
+
+/// The former name of [`Response`].
+#[deprecated(note = "renamed to `Response`")]
+pub use Response as Answer;
 
 /// The destination of a request: a store and a region on that store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -309,7 +317,7 @@ impl Failure {
 
 /// A routing query to the scheduler. Keys are region keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Question {
+pub enum RouteQuery {
     /// Looks up the region that contains the key (PD's `GetRegion`).
     RegionOf(Bytes),
     /// Looks up the region before the one that contains the key (PD's `GetPrevRegion`).
@@ -317,6 +325,10 @@ pub enum Question {
     /// Looks up the address of a store (PD's `GetStore`).
     Store(StoreId),
 }
+
+/// The former name of [`RouteQuery`].
+#[deprecated(note = "renamed to `RouteQuery`")]
+pub use RouteQuery as Question;
 
 /// The scheduler's response to a [`RouteQuery`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -342,7 +354,7 @@ pub enum Route {
 }
 
 /// A store's response or error.
-pub type Reply = Result<Answer, StoreError>;
+pub type Reply = Result<Response, StoreError>;
 
 /// The result of a [`RouteQuery`].
 pub type RouteReply = Result<Route, Error>;
@@ -359,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_to_live_are_rounded_up_and_never_become_eternal() {
+    fn ttl_rounds_up_and_never_becomes_zero() {
         assert_eq!(ttl_secs(None), 0);
         assert_eq!(ttl_secs(Some(Duration::ZERO)), 1);
         assert_eq!(ttl_secs(Some(Duration::from_millis(1))), 1);

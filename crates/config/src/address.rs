@@ -11,14 +11,14 @@ impl Config {
     /// Normalizes every address to `HOST:PORT`, stripping URL schemes and splitting strings that
     /// hold several addresses. Malformed addresses, and `https` URLs without configured
     /// certificates, are left unchanged for `validate.rs` to report.
-    pub(super) fn tidy_addresses(&mut self) {
+    pub(super) fn normalize_addresses(&mut self) {
         let host_port = if self.security.ca_path.as_os_str().is_empty() {
             address::host_port
         } else {
             address::host_port_with_tls
         };
         // Canonicalize IPv6 addresses, because addresses are compared as strings.
-        let tidy = |text: &str| {
+        let normalize = |text: &str| {
             let text = host_port(text).unwrap_or(text);
             text.parse::<SocketAddr>().map_or_else(|_| text.to_owned(), |addr| addr.to_string())
         };
@@ -29,12 +29,12 @@ impl Config {
             &mut self.scheduler.addr,
             &mut self.scheduler.advertise_addr,
         ] {
-            *addr = tidy(addr.trim());
+            *addr = normalize(addr.trim());
         }
         let scheduler = &mut self.scheduler;
         for list in [&mut scheduler.endpoints, &mut scheduler.initial_cluster, &mut scheduler.join]
         {
-            *list = list.iter().flat_map(|text| address::several(text)).map(tidy).collect();
+            *list = list.iter().flat_map(|text| address::split_list(text)).map(normalize).collect();
         }
     }
 
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_advertised_address_can_be_dialled() {
+    fn advertised_address_is_dialable() {
         let bound = "127.0.0.1:4321".parse().unwrap();
         assert_eq!(advertised("", bound), "127.0.0.1:4321");
         assert_eq!(advertised("10.0.0.5:20160", bound), "10.0.0.5:20160");
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scheduler_advertises_its_host_name() {
+    fn scheduler_advertises_host_name() {
         let (mut config, bound) = (Config::default(), "10.0.0.5:4321".parse().unwrap());
         config.scheduler.addr = "pd-1.example:0".to_owned();
         assert_eq!(config.scheduler_address(0, bound), "pd-1.example:4321");

@@ -22,12 +22,9 @@ pub(crate) const LABELS: &str = "server.labels";
 pub(crate) const ALLOWED_NAMES: &str = "security.cert-allowed-cn";
 
 /// The result of translating a setting.
-pub(crate) enum Meaning {
+pub(crate) enum Translation {
     /// A tinykv setting, with the value converted to our format.
-    Ours {
-        setting: &'static Setting,
-        input: Input,
-    },
+    Ours { setting: &'static Setting, input: Input },
     /// A value that TiKV or PD treats as unset.
     NotSet,
     /// TiKV's `storage.enable-ttl`, which turns API mode v1 into v1ttl.
@@ -38,10 +35,7 @@ pub(crate) enum Meaning {
         why: Option<&'static str>,
     },
     /// An unsupported setting that would be unsafe to ignore.
-    Refused {
-        message: String,
-        remedy: String,
-    },
+    Rejected { message: String, remedy: String },
     /// A name that none of tinykv, TiKV and PD knows.
     Unknown {
         /// The tinykv setting with the most similar name, if any.
@@ -110,37 +104,39 @@ pub(crate) fn means_default(name: &str, input: &Input) -> bool {
 }
 
 /// Translates a setting name and value, which may be in TiKV's or PD's format.
-pub(crate) fn translate(name: &str, input: &Input) -> Meaning {
+pub(crate) fn translate(name: &str, input: &Input) -> Translation {
     if name == "storage.engine"
         && matches!(input, Input::Text(text) if text == "raft-kv" || text == "partitioned-raft-kv")
     {
-        return Meaning::NoEffect { why: Some("the supported engines are fjall, rocksdb and memory") };
+        return Translation::NoEffect {
+            why: Some("the supported engines are fjall, rocksdb and memory"),
+        };
     }
     if means_default(name, input) {
-        return Meaning::NotSet;
+        return Translation::NotSet;
     }
     if ALWAYS_ON.contains(&name) && is_zero(input) {
-        return Meaning::NoEffect { why: Some("this timer cannot be disabled") };
+        return Translation::NoEffect { why: Some("this timer cannot be disabled") };
     }
     if let Some(setting) = find(name) {
-        return Meaning::Ours { setting, input: input.clone() };
+        return Translation::Ours { setting, input: input.clone() };
     }
     if let Some((_, ours, convert)) = ALIASES.iter().find(|(theirs, ..)| *theirs == name) {
-        if says_not_set(input) || (*ours == "memory.limit" && is_zero(input)) {
-            return Meaning::NotSet;
+        if means_unset(input) || (*ours == "memory.limit" && is_zero(input)) {
+            return Translation::NotSet;
         }
         let setting = find(ours).expect("alias should refer to an existing setting");
-        return Meaning::Ours { setting, input: convert(input) };
+        return Translation::Ours { setting, input: convert(input) };
     }
-    if let Some(refused) = refused(name, input) {
-        return refused;
+    if let Some(rejection) = reject_unsafe(name, input) {
+        return rejection;
     }
     if name == "storage.enable-ttl" {
-        return if is_set(input) { Meaning::TimeToLive } else { Meaning::NotSet };
+        return if is_set(input) { Translation::TimeToLive } else { Translation::NotSet };
     }
     let names = || NAMES.lines().filter(|line| !line.starts_with('#'));
     if names().any(|known| covers(known, name)) {
-        return Meaning::NoEffect { why: None };
+        return Translation::NoEffect { why: None };
     }
     // Unknown names in some sections are accepted as TiKV's or PD's. Still report a near miss of
     // one of our names as a typo.
@@ -148,39 +144,37 @@ pub(crate) fn translate(name: &str, input: &Input) -> Meaning {
     let is_theirs = sections.any(|section| covers(section, name));
     match nearest(name) {
         Some((setting, distance)) if !is_theirs || distance <= 1 => {
-            Meaning::Unknown { nearest: Some(setting) }
+            Translation::Unknown { nearest: Some(setting) }
         }
-        _ if is_theirs => Meaning::NoEffect { why: None },
-        _ => Meaning::Unknown { nearest: None },
+        _ if is_theirs => Translation::NoEffect { why: None },
+        _ => Translation::Unknown { nearest: None },
     }
 }
 
 /// Rejects the settings that tinykv neither supports nor can safely ignore.
-fn refused(name: &str, input: &Input) -> Option<Meaning> {
+fn reject_unsafe(name: &str, input: &Input) -> Option<Translation> {
     let (message, remedy) = match name {
-        ALLOWED_NAMES if is_set(input) && !says_not_set(input) => {
+        ALLOWED_NAMES if is_set(input) && !means_unset(input) => {
             let message = format!("{name} is not supported, use security.roles-path instead");
             (message, "add the line \"NAME\" = \"peer\" to the roles file for each allowed name")
         }
         "security.encryption.data-encryption-method"
             if is_set(input) && !matches!(input, Input::Text(method) if method == "plaintext") =>
         {
-            let message =
-                format!("{name} is set, but tinykv does not support encryption at rest");
+            let message = format!("{name} is set, but tinykv does not support encryption at rest");
             (message, "use disk encryption and remove this setting")
         }
         "security.ca" | "security.cert" | "security.key" if is_set(input) => {
             let message = format!("{name} is not supported and would not enable TLS");
             (message, "set security.ca-path, cert-path and key-path instead")
         }
-        "initial-cluster" if several(input) => {
-            let message =
-                "initial-cluster lists peer URLs, which tinykv schedulers do not have";
+        "initial-cluster" if has_multiple_items(input) => {
+            let message = "initial-cluster lists peer URLs, which tinykv schedulers do not have";
             (message.to_owned(), "list the members' client-urls in scheduler.initial-cluster")
         }
         _ => return None,
     };
-    Some(Meaning::Refused { message, remedy: remedy.to_owned() })
+    Some(Translation::Rejected { message, remedy: remedy.to_owned() })
 }
 
 fn is_set(input: &Input) -> bool {
@@ -188,7 +182,7 @@ fn is_set(input: &Input) -> bool {
         && !matches!(input, Input::Text(text) if text.is_empty() || text == "false")
 }
 
-fn several(input: &Input) -> bool {
+fn has_multiple_items(input: &Input) -> bool {
     match input {
         Input::Text(text) => text.contains(','),
         Input::List(items) => items.len() > 1,
@@ -197,7 +191,7 @@ fn several(input: &Input) -> bool {
 }
 
 /// Returns true for the values that mean "unset" in TiKV's and PD's configuration templates.
-fn says_not_set(input: &Input) -> bool {
+fn means_unset(input: &Input) -> bool {
     match input {
         Input::Text(text) => {
             let text = text.trim();
@@ -229,11 +223,12 @@ fn nearest(name: &str) -> Option<(&'static str, usize)> {
     SETTINGS
         .iter()
         .map(|setting| {
-            let (_, key) = setting.name.split_once('.').expect("setting name should include a section");
-            let whole = strsim::osa_distance(name, setting.name);
+            let (_, key) =
+                setting.name.split_once('.').expect("setting name should include a section");
+            let full_name = strsim::osa_distance(name, setting.name);
             // Also match a correct key in a wrong or missing section.
-            let elsewhere = strsim::osa_distance(last, key) + 2;
-            (setting.name, whole.min(elsewhere))
+            let key_only = strsim::osa_distance(last, key) + 2;
+            (setting.name, full_name.min(key_only))
         })
         .min_by_key(|(_, distance)| *distance)
         .filter(|(_, distance)| *distance <= 3 && *distance * 2 < name.len())
@@ -254,7 +249,7 @@ fn mebibytes(input: &Input) -> Input {
 /// Picks the first address of a list, because the scheduler has a single listener.
 fn first_address(input: &Input) -> Input {
     let first = match input {
-        Input::Text(text) => address::several(text).next(),
+        Input::Text(text) => address::split_list(text).next(),
         Input::List(items) => items.first().map(String::as_str),
         other => return other.clone(),
     };
@@ -264,13 +259,13 @@ fn first_address(input: &Input) -> Input {
 /// Groups ignored settings by section, so that a full TiKV or PD file produces a few warnings
 /// instead of hundreds.
 #[derive(Default)]
-pub(crate) struct Ineffective {
+pub(crate) struct IgnoredSettings {
     /// For each section, in order of appearance: its name, its first ignored setting, that
     /// setting's origin, and the number of ignored settings.
     sections: Vec<(String, String, Origin, usize)>,
 }
 
-impl Ineffective {
+impl IgnoredSettings {
     /// Records an ignored setting.
     pub(crate) fn add(&mut self, name: &str, origin: Origin) {
         let section = name.split_once('.').map_or("", |(section, _)| section);
@@ -294,7 +289,10 @@ impl Ineffective {
                     "{count} settings in [{section}] have no effect in tinykv, starting with {name}"
                 ),
             },
-            remedy: Some("remove the TiKV or PD settings; `tinykv config sample` lists the supported ones".to_owned()),
+            remedy: Some(
+                "remove the TiKV or PD settings; `tinykv config sample` lists the supported ones"
+                    .to_owned(),
+            ),
         })
     }
 }

@@ -19,6 +19,7 @@ use types::ApiMode;
 use value::{Input, SettingValue};
 
 mod address;
+mod advertise;
 mod client;
 mod error;
 mod file;
@@ -26,9 +27,8 @@ mod foreign;
 mod load;
 mod machine;
 mod memory;
+mod persisted;
 mod problem;
-mod reach;
-mod recall;
 mod sample;
 mod schedule;
 mod security;
@@ -39,12 +39,12 @@ mod value;
 mod tests;
 
 pub use address::{advertised, as_configured};
+pub use advertise::reachable_address;
 pub use client::ClientSettings;
 pub use error::{StartError, StopCause};
 pub use load::{ApiModeSource, Base, File, Flag, Loaded, Origin, Sources, load};
 pub use machine::Machine;
 pub use problem::{LoadError, Location, Problem};
-pub use reach::reachable_address;
 pub use sample::sample;
 pub use schedule::{Section, change_placement, placement_to_json, restore_placement};
 pub use types::typed::{Address, ByteSize};
@@ -389,8 +389,14 @@ settings! {
 
 impl Config {
     /// Returns true if the store's data and the scheduler's state are held only in memory.
-    pub fn keeps_nothing(&self) -> bool {
+    pub fn is_in_memory(&self) -> bool {
         self.storage.engine == EngineKind::Memory
+    }
+
+    /// The former name of [`Self::is_in_memory`].
+    #[deprecated(note = "renamed to `is_in_memory`")]
+    pub fn keeps_nothing(&self) -> bool {
+        self.is_in_memory()
     }
 
     /// Returns the configuration of the `nth` (0-based) store in this process, with its own ports
@@ -423,7 +429,8 @@ impl Config {
     pub fn to_json(&self) -> serde_json::Value {
         let mut root = serde_json::Map::new();
         for setting in SETTINGS {
-            let (section, key) = setting.name.split_once('.').expect("setting name should include a section");
+            let (section, key) =
+                setting.name.split_once('.').expect("setting name should include a section");
             let section = root.entry(section).or_insert_with(|| serde_json::Map::new().into());
             section
                 .as_object_mut()
@@ -444,11 +451,17 @@ impl ReadPoolSettings {
 
 impl Config {
     /// Returns the total memory quota for responses.
-    pub fn answer_memory(&self) -> ByteSize {
+    pub fn response_memory_quota(&self) -> ByteSize {
         match self.server.end_point_memory_quota {
-            ByteSize(0) => self.memory.answers(),
+            ByteSize(0) => self.memory.responses(),
             quota => quota,
         }
+    }
+
+    /// The former name of [`Self::response_memory_quota`].
+    #[deprecated(note = "renamed to `response_memory_quota`")]
+    pub fn answer_memory(&self) -> ByteSize {
+        self.response_memory_quota()
     }
 }
 

@@ -276,7 +276,7 @@ pub(crate) fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name == name)
 }
 
-fn in_order_of_sources(problem: &Problem) -> (u8, usize, usize) {
+fn source_order(problem: &Problem) -> (u8, usize, usize) {
     match &problem.origin {
         Some(Origin::File(location)) => (0, location.line, location.column),
         Some(Origin::Environment(_)) => (1, 0, 0),
@@ -291,7 +291,7 @@ pub(super) struct Layers {
     origins: BTreeMap<&'static str, Origin>,
     errors: Vec<Problem>,
     warnings: Vec<Problem>,
-    ineffective: foreign::Ineffective,
+    ignored: foreign::IgnoredSettings,
     /// The origin of TiKV's `storage.enable-ttl`, if it is enabled.
     time_to_live: Option<Origin>,
     /// Problems with [`foreign::ALLOWED_NAMES`]. They become errors only if TLS is enabled.
@@ -313,10 +313,13 @@ impl Layers {
         }
         if let (Base::Server | Base::Course, Some(memory)) = (base, machine.memory) {
             config.memory.limit = default_memory_limit(memory);
-            let whose = if machine.is_memory_limited { "the cgroup limit" } else { "system memory" };
+            let source =
+                if machine.is_memory_limited { "the cgroup limit" } else { "system memory" };
             origins.insert(
                 "memory.limit",
-                Origin::Detected(format!("a quarter of {whose} ({memory}), clamped to between 128MiB and 8GiB")),
+                Origin::Detected(format!(
+                    "a quarter of {source} ({memory}), clamped to between 128MiB and 8GiB"
+                )),
             );
         }
         Layers {
@@ -324,7 +327,7 @@ impl Layers {
             origins,
             errors: Vec::new(),
             warnings: Vec::new(),
-            ineffective: foreign::Ineffective::default(),
+            ignored: foreign::IgnoredSettings::default(),
             time_to_live: None,
             allowed_names: Vec::new(),
         }
@@ -333,14 +336,14 @@ impl Layers {
     /// Applies one value from one source, recording an error or warning if necessary.
     fn apply(&mut self, name: &str, input: &Input, origin: Origin) {
         let (setting, input) = match foreign::translate(name, input) {
-            foreign::Meaning::Ours { setting, input } => (setting, input),
-            foreign::Meaning::NotSet => return,
-            foreign::Meaning::TimeToLive => {
+            foreign::Translation::Ours { setting, input } => (setting, input),
+            foreign::Translation::NotSet => return,
+            foreign::Translation::TimeToLive => {
                 self.time_to_live = Some(origin);
                 return;
             }
-            foreign::Meaning::NoEffect { why: None } => return self.ineffective.add(name, origin),
-            foreign::Meaning::NoEffect { why: Some(why) } => {
+            foreign::Translation::NoEffect { why: None } => return self.ignored.add(name, origin),
+            foreign::Translation::NoEffect { why: Some(why) } => {
                 return self.warnings.push(Problem {
                     code: Code::IgnoredSetting,
                     origin: Some(origin),
@@ -348,7 +351,7 @@ impl Layers {
                     remedy: None,
                 });
             }
-            foreign::Meaning::Refused { message, remedy } => {
+            foreign::Translation::Rejected { message, remedy } => {
                 let problem = Problem {
                     code: Code::NotAvailableYet,
                     origin: Some(origin),
@@ -360,7 +363,7 @@ impl Layers {
                     _ => self.errors.push(problem),
                 };
             }
-            foreign::Meaning::Unknown { nearest } => {
+            foreign::Translation::Unknown { nearest } => {
                 return self.errors.push(Problem {
                     code: Code::UnknownSetting,
                     origin: Some(origin),
@@ -396,26 +399,26 @@ impl Layers {
         for problem in std::mem::take(&mut self.allowed_names) {
             match problem.origin {
                 Some(origin) if !is_encrypted => {
-                    self.ineffective.add(foreign::ALLOWED_NAMES, origin);
+                    self.ignored.add(foreign::ALLOWED_NAMES, origin);
                 }
                 _ => self.errors.push(problem),
             }
         }
-        self.config.tidy_addresses();
+        self.config.normalize_addresses();
         self.derive();
         self.detect_advertised(machine);
         for finding in validate::errors(&self.config, machine, roles) {
             self.errors.push(finding.at(&self.origins));
         }
         if !self.errors.is_empty() {
-            self.errors.sort_by_key(in_order_of_sources);
+            self.errors.sort_by_key(source_order);
             return Err(LoadError { problems: self.errors });
         }
-        self.warnings.extend(self.ineffective.into_problems());
+        self.warnings.extend(self.ignored.into_problems());
         for finding in validate::warnings(&self.config, roles) {
             self.warnings.push(finding.at(&self.origins));
         }
-        self.warnings.sort_by_key(in_order_of_sources);
+        self.warnings.sort_by_key(source_order);
         Ok(Loaded { config: self.config, origins: self.origins, warnings: self.warnings })
     }
 
@@ -435,41 +438,45 @@ impl Layers {
         }
         // The scheduler stops giving leaders and replicas to a store after twice this time without
         // a heartbeat.
-        const REPORTS_MAX: Duration = Duration::from_secs(10);
-        if REPORTS_MAX < raftstore.pd_store_heartbeat_tick_interval {
-            raftstore.pd_store_heartbeat_tick_interval = REPORTS_MAX;
+        const STORE_HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(10);
+        if STORE_HEARTBEAT_INTERVAL_MAX < raftstore.pd_store_heartbeat_tick_interval {
+            raftstore.pd_store_heartbeat_tick_interval = STORE_HEARTBEAT_INTERVAL_MAX;
             let why = "capped so that the store is not considered disconnected";
             let origin = Origin::Detected(why.to_owned());
             self.origins.insert("raftstore.pd-store-heartbeat-tick-interval", origin);
         }
         let origins = &mut self.origins;
-        let mut follows = |setting, from, how: &str| {
-            let does = !origins.contains_key(setting) && origins.contains_key(from);
-            if does {
+        let mut derive_from = |setting, from, how: &str| {
+            let is_derived = !origins.contains_key(setting) && origins.contains_key(from);
+            if is_derived {
                 origins.insert(setting, Origin::Detected(format!("{how} {from}")));
             }
-            does
+            is_derived
         };
         const LARGER: &str = "1.5 times";
         const SMALLER: &str = "two thirds of";
-        if follows("coprocessor.region-max-size", "coprocessor.region-split-size", LARGER) {
+        if derive_from("coprocessor.region-max-size", "coprocessor.region-split-size", LARGER) {
             regions.region_max_size = regions.region_split_size.share(3, 2);
-        } else if follows("coprocessor.region-split-size", "coprocessor.region-max-size", SMALLER) {
+        } else if derive_from(
+            "coprocessor.region-split-size",
+            "coprocessor.region-max-size",
+            SMALLER,
+        ) {
             regions.region_split_size = regions.region_max_size.share(2, 3);
         }
         let keys = "coprocessor.region-split-keys";
-        if follows(keys, "coprocessor.region-max-keys", SMALLER) {
+        if derive_from(keys, "coprocessor.region-max-keys", SMALLER) {
             regions.region_split_keys = regions.region_max_keys / 3 * 2;
-        } else if follows(keys, "coprocessor.region-split-size", "10,000 per MiB of") {
+        } else if derive_from(keys, "coprocessor.region-split-size", "10,000 per MiB of") {
             let mebibytes = regions.region_split_size.0.div_ceil(1 << 20).max(1);
             regions.region_split_keys = usize::try_from(mebibytes * 10_000).unwrap_or(usize::MAX);
         }
-        if follows("coprocessor.region-max-keys", keys, LARGER) {
+        if derive_from("coprocessor.region-max-keys", keys, LARGER) {
             regions.region_max_keys = regions.region_split_keys.saturating_mul(3) / 2;
         }
         let (election, heartbeat) =
             ("raftstore.raft-election-timeout-ticks", "raftstore.raft-heartbeat-ticks");
-        if follows(election, heartbeat, "four times") {
+        if derive_from(election, heartbeat, "four times") {
             raftstore.raft_election_timeout_ticks =
                 raftstore.raft_heartbeat_ticks.saturating_mul(4);
         }
@@ -497,9 +504,7 @@ impl Layers {
             machine.address.or(ipv6)
         };
         let (host, how) = match address {
-            Some(ip) => {
-                (ip.to_string(), "the primary IP address of this machine")
-            }
+            Some(ip) => (ip.to_string(), "the primary IP address of this machine"),
             None => {
                 let loopback = if is_ipv6 { "::1" } else { "127.0.0.1" };
                 (loopback.to_owned(), "this machine has no network address")

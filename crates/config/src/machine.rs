@@ -56,19 +56,19 @@ impl Machine {
 pub(super) fn likely_address() -> Option<IpAddr> {
     // This documentation address (RFC 5737) is never on a local network, so it selects the default
     // route.
-    const FAR: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+    const REMOTE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    let far = std::iter::once(FAR).chain(neighbours(&routes));
-    far.map(|far| SocketAddr::new(far.into(), 9)).find_map(address_toward)
+    let remote = std::iter::once(REMOTE).chain(neighbours(&routes));
+    remote.map(|remote| SocketAddr::new(remote.into(), 9)).find_map(address_toward)
 }
 
 /// Returns the source address of the default IPv6 route. Link-local addresses are skipped, because
 /// they are unusable without a zone id.
 pub(super) fn likely_ipv6_address() -> Option<IpAddr> {
     // A documentation address (RFC 3849), which selects the default route.
-    const FAR: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+    const REMOTE: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
     let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    address_toward(SocketAddr::new(FAR.into(), 9)).filter(|ip| !is_link_local(ip))
+    address_toward(SocketAddr::new(REMOTE.into(), 9)).filter(|ip| !is_link_local(ip))
 }
 
 /// Returns one address in each network listed in `/proc/net/route`.
@@ -85,13 +85,13 @@ fn neighbours(routes: &str) -> impl Iterator<Item = Ipv4Addr> {
 
 /// Returns the local source address for packets to `remote`, or `None` if there is no route or the
 /// source is a loopback address. Connecting a UDP socket only selects a route and sends nothing.
-pub(super) fn address_toward(far: SocketAddr) -> Option<IpAddr> {
-    let any: IpAddr = match far {
+pub(super) fn address_toward(remote: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = match remote {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect(far).ok()?;
+    socket.connect(remote).ok()?;
     let address = socket.local_addr().ok()?.ip();
     (!address.is_loopback() && !address.is_unspecified()).then_some(address)
 }
@@ -132,9 +132,9 @@ fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<ByteSize> {
         let group = PathBuf::from(root).join(path.trim_start_matches('/'));
         // In a container, the path may point outside the mounted hierarchy. The mount root is then
         // the container's own cgroup.
-        for folder in group.ancestors().take_while(|folder| folder.starts_with(root)) {
+        for dir in group.ancestors().take_while(|dir| dir.starts_with(root)) {
             let limit =
-                read(&folder.join(file)).and_then(|text| text.trim().parse().ok()).map(ByteSize);
+                read(&dir.join(file)).and_then(|text| text.trim().parse().ok()).map(ByteSize);
             smallest = [smallest, limit].into_iter().flatten().min();
         }
     }
@@ -157,7 +157,7 @@ mod tests {
         ("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree:         1 kB\n");
 
     #[test]
-    fn memory_is_the_smallest_limit_on_the_way_up() {
+    fn memory_is_smallest_ancestor_cgroup_limit() {
         assert_eq!(memory(&[]), (None, false));
         assert_eq!(memory(&[MEMINFO]), (Some(ByteSize::gib(8)), false));
         let nested = [
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_networks_of_a_machine_are_found_without_a_default_route() {
+    fn finds_networks_without_default_route() {
         let table = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT\n\
                      eth0\t00000000\t0100A8C0\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
                      eth1\tDESTINATION\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n";
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_above_the_machine_is_no_limit() {
+    fn cgroup_limit_above_total_memory_is_ignored() {
         let files = [
             MEMINFO,
             ("/proc/self/cgroup", "5:memory:/\n"),

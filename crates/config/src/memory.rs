@@ -7,7 +7,7 @@ use super::{ByteSize, MemorySettings};
 
 /// The baseline memory of a process outside any quota: code, thread stacks, connections and region
 /// metadata.
-const PROGRAM: ByteSize = ByteSize::mib(72);
+const PROCESS_BASELINE: ByteSize = ByteSize::mib(72);
 
 /// The memory for executing the largest request. It exists three times: as received, as a list of
 /// modifications, and as a Raft log entry.
@@ -18,10 +18,10 @@ const REQUEST: ByteSize = ByteSize(3 * limits::ENTRY_BYTES_MAX as u64);
 const THREAD_PAGES: ByteSize = ByteSize::mib(16);
 
 /// The maximum SST size. Larger files do not improve performance.
-const TABLE_MAX: ByteSize = ByteSize::mib(64);
+const SST_SIZE_MAX: ByteSize = ByteSize::mib(64);
 
 /// Below this memory limit, only one compaction runs at a time.
-const MERGES_ALONE_BELOW: ByteSize = ByteSize::gib(2);
+const SINGLE_COMPACTION_BELOW: ByteSize = ByteSize::gib(2);
 
 /// Caps on the individual shares. Larger values do not improve performance.
 const ROW_CACHE_MAX: ByteSize = ByteSize::mib(64);
@@ -30,11 +30,11 @@ const REQUESTS_MAX: ByteSize = ByteSize::mib(64);
 
 /// The memory reserved for the block cache before the row cache is sized, up to half of the cache
 /// budget.
-const BLOCK_CACHE_KEPT: ByteSize = ByteSize::mib(8);
+const BLOCK_CACHE_RESERVED: ByteSize = ByteSize::mib(8);
 
 /// The minimum response quota, which ensures that the largest value can be read even with a small
 /// limit.
-const ANSWERS_MIN: ByteSize = ByteSize(2 * limits::VALUE_BYTES_MAX as u64);
+const RESPONSES_MIN: ByteSize = ByteSize(2 * limits::VALUE_BYTES_MAX as u64);
 
 /// The minimum backlog, which is enough for about a hundred large calls to wait.
 const BACKLOG_MIN: ByteSize = ByteSize::mib(24);
@@ -50,7 +50,7 @@ impl MemorySettings {
     /// priority over the block cache, because the OS page cache also holds blocks.
     pub fn row_cache(&self, stores: usize) -> ByteSize {
         let caches = self.caches(stores);
-        let beside_blocks = ByteSize(caches.0.saturating_sub(BLOCK_CACHE_KEPT.0));
+        let beside_blocks = ByteSize(caches.0.saturating_sub(BLOCK_CACHE_RESERVED.0));
         beside_blocks.max(caches.share(1, 2)).min(ROW_CACHE_MAX)
     }
 
@@ -84,8 +84,14 @@ impl MemorySettings {
     }
 
     /// Returns the quota for responses that are being built or sent.
+    pub fn responses(&self) -> ByteSize {
+        self.sixteenths(4).max(RESPONSES_MIN)
+    }
+
+    /// The former name of [`Self::responses`].
+    #[deprecated(note = "renamed to `responses`")]
     pub fn answers(&self) -> ByteSize {
-        self.sixteenths(4).max(ANSWERS_MIN)
+        self.responses()
     }
 
     /// Returns the size of the cache of recent Raft log entries.
@@ -107,24 +113,30 @@ impl MemorySettings {
 
     /// Returns the target SST size for a new store. Existing files keep their size.
     pub fn table(&self) -> ByteSize {
-        self.limit.share(1, 16).min(TABLE_MAX)
+        self.limit.share(1, 16).min(SST_SIZE_MAX)
     }
 
     /// Returns the memory used by compactions. Each one buffers its output file and blocks from all
     /// of its input files.
-    fn merging(&self) -> u64 {
-        2 * self.table().0 * self.merges() as u64
+    fn compaction_memory(&self) -> u64 {
+        2 * self.table().0 * self.compactions() as u64
     }
 
     /// Returns the number of concurrent compactions.
+    pub fn compactions(&self) -> usize {
+        if self.limit < SINGLE_COMPACTION_BELOW { 1 } else { 2 }
+    }
+
+    /// The former name of [`Self::compactions`].
+    #[deprecated(note = "renamed to `compactions`")]
     pub fn merges(&self) -> usize {
-        if self.limit < MERGES_ALONE_BELOW { 1 } else { 2 }
+        self.compactions()
     }
 
     fn sixteenths(&self, parts: u64) -> ByteSize {
         // Reserve 1/8 for fragmentation, because the allocator cannot release a partly used page.
-        let alone = PROGRAM.0 + REQUEST.0 + self.merging();
-        let shared = self.limit.0.saturating_sub(alone) / 8 * 7;
+        let fixed = PROCESS_BASELINE.0 + REQUEST.0 + self.compaction_memory();
+        let shared = self.limit.0.saturating_sub(fixed) / 8 * 7;
         // Distribute at least a third of the limit, even if it barely covers the fixed overhead.
         let shared = shared.max(self.limit.0 / 3);
         ByteSize(shared).share(parts, 16)
@@ -136,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_program_and_all_that_grows_fit_into_the_limit() {
+    fn shares_and_overhead_fit_within_limit() {
         for (mib, stores) in [(256, 1), (1024, 1), (8192, 1), (512, 3), (1024, 3), (8192, 5)] {
             let memory = MemorySettings { limit: ByteSize::mib(mib).share(1, stores as u64) };
             let shares = [
@@ -144,23 +156,30 @@ mod tests {
                 memory.row_cache(stores),
                 memory.memtables(),
                 ByteSize(2 * memory.requests().0),
-                memory.answers(),
+                memory.responses(),
                 memory.raft_log(),
                 memory.writes(),
                 memory.messages(),
             ];
-            let store =
-                REQUEST.0 + memory.merging() + shares.iter().map(|share| share.0).sum::<u64>();
-            let all = PROGRAM.0 + stores as u64 * store;
+            let store = REQUEST.0
+                + memory.compaction_memory()
+                + shares.iter().map(|share| share.0).sum::<u64>();
+            let all = PROCESS_BASELINE.0 + stores as u64 * store;
             assert!(all <= mib << 20, "shares total {all} bytes, which exceeds {mib} MiB");
             let least = ByteSize::mib(4).share(1, stores as u64);
-            assert!(shares.iter().all(|share| least <= *share), "a share is too small with a limit of {mib} MiB: {shares:?}");
+            assert!(
+                shares.iter().all(|share| least <= *share),
+                "a share is too small with a limit of {mib} MiB: {shares:?}"
+            );
         }
-        let of_dev = MemorySettings { limit: ByteSize::mib(512) };
-        assert!(ByteSize::mib(48) <= of_dev.row_cache(1), "row cache is too small for fast point reads");
-        let one_of_three = MemorySettings { limit: of_dev.limit.share(1, 3) };
+        let dev = MemorySettings { limit: ByteSize::mib(512) };
+        assert!(
+            ByteSize::mib(48) <= dev.row_cache(1),
+            "row cache is too small for fast point reads"
+        );
+        let one_of_three = MemorySettings { limit: dev.limit.share(1, 3) };
         assert!(ByteSize::mib(16) <= one_of_three.row_cache(3));
         let small = MemorySettings { limit: ByteSize::mib(48) };
-        assert_eq!((small.block_cache(1), small.answers()), (ByteSize(768 << 10), ANSWERS_MIN));
+        assert_eq!((small.block_cache(1), small.responses()), (ByteSize(768 << 10), RESPONSES_MIN));
     }
 }

@@ -14,8 +14,10 @@ pub fn sample() -> String {
     let mut text = String::from(
         "## tinykv.toml: all settings with their defaults. Uncomment a setting to change it.\n\
          ##\n\
-         ## Environment variables (TINYKV_SECTION__KEY, e.g. TINYKV_SERVER__STATUS_ADDR) override this file,\n\
-         ## and flags (--config section.key=value) override both. `tinykv config show --origin` shows where\n\
+         ## Environment variables (TINYKV_SECTION__KEY, e.g. TINYKV_SERVER__STATUS_ADDR) override \
+         this file,\n\
+         ## and flags (--config section.key=value) override both. `tinykv config show --origin` \
+         shows where\n\
          ## each value comes from. Size units are powers of 1024, so 96MB equals 96MiB.\n",
     );
     for (field, section_doc) in SECTIONS {

@@ -178,7 +178,10 @@ impl ReplicationSettings {
         if isolation_level.is_empty() || location_labels.contains(isolation_level) {
             Ok(())
         } else {
-            Err(("replication.isolation-level", "must be empty or one of replication.location-labels"))
+            Err((
+                "replication.isolation-level",
+                "must be empty or one of replication.location-labels",
+            ))
         }
     }
 }
@@ -204,7 +207,9 @@ fn input(value: &Value) -> Input {
         Value::String(text) => Input::Text(text.clone()),
         Value::Number(number) => Input::Text(number.to_string()),
         Value::Bool(value) => Input::Boolean(*value),
-        Value::Null | Value::Array(_) | Value::Object(_) => Input::Other("null, an array or an object"),
+        Value::Null | Value::Array(_) | Value::Object(_) => {
+            Input::Other("null, an array or an object")
+        }
     }
 }
 
@@ -223,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_the_schedulers() {
+    fn defaults_match_scheduler_defaults() {
         let mut schedule = ScheduleConfig { max_snapshot_count: 77, ..ScheduleConfig::default() };
         Config::default().apply_placement(&mut schedule);
         assert_eq!(schedule, ScheduleConfig::default());
@@ -235,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_change_all_or_none() {
+    fn setting_changes_are_atomic() {
         let mut schedule = ScheduleConfig::default();
         let values = json!({ "leader-schedule-limit": 8, "max-store-down-time": "5m",
             "low-space-ratio": 0.5, "enable-joint-consensus": "false" });
@@ -251,20 +256,21 @@ mod tests {
         assert_eq!(again, schedule);
 
         let before = schedule.clone();
-        for (wrong, why) in [
+        for (invalid, why) in [
             (json!({ "leader-schedule-limit": 1, "nonsense": 1 }), "nonsense not found"),
             (json!({ "leader-schedule-limit": 1, "max-snapshot-count": -1 }), "non-negative"),
             (json!({ "low-space-ratio": 2 }), "at most 1"),
             (json!({ "low-space-ratio": [] }), "must be a number"),
         ] {
-            let error = change(&mut schedule, wrong).expect_err("invalid change should be rejected");
+            let error =
+                change(&mut schedule, invalid).expect_err("invalid change should be rejected");
             assert!(error.contains(why), "{error}");
             assert_eq!(schedule, before);
         }
     }
 
     #[test]
-    fn zero_means_the_default_as_in_a_file() {
+    fn zero_resets_setting_to_default() {
         let mut schedule = ScheduleConfig::default();
         change(&mut schedule, json!({ "max-store-down-time": "5m", "low-space-ratio": 0.5 }))
             .unwrap();
@@ -274,15 +280,19 @@ mod tests {
     }
 
     #[test]
-    fn locations_are_settings_with_pds_names_and_shapes() {
+    fn location_settings_use_pd_format() {
         let mut schedule = ScheduleConfig::default();
         let mut change = |values: Value| {
             let values = values.as_object().expect("values should be a JSON object");
             change_placement(&mut schedule, Section::Replication, values)
         };
-        let refused = change(json!({ "isolation-level": "zone" })).expect_err("zone is not a location label");
-        assert!(refused.contains("one of"), "{refused}");
-        assert!(change(json!({ "max-replicas": 3 })).is_err(), "max-replicas is not a placement setting");
+        let error =
+            change(json!({ "isolation-level": "zone" })).expect_err("zone is not a location label");
+        assert!(error.contains("one of"), "{error}");
+        assert!(
+            change(json!({ "max-replicas": 3 })).is_err(),
+            "max-replicas is not a placement setting"
+        );
         let values = json!({ "location-labels": "zone,host", "isolation-level": "zone" });
         let texts = change(values.clone()).expect("both settings should be valid");
         let shown = json!(placement_to_json(&schedule, Section::Replication));

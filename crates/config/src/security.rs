@@ -33,7 +33,8 @@ impl SecuritySettings {
             (false, false, false) => return Ok(Security::default()),
             (true, true, true) | (true, false, false) => {}
             _ => {
-                let message = "incomplete TLS settings: one of security.ca-path, cert-path and key-path is missing";
+                let message = "incomplete TLS settings: one of security.ca-path, cert-path and key-path is \
+                     missing";
                 return Err(StartError::new(Code::InvalidCertificate, message));
             }
         }

@@ -26,7 +26,7 @@ fn report(problems: &[Problem]) -> String {
 }
 
 #[test]
-fn later_layers_win_and_every_value_remembers_its_source() {
+fn later_sources_override_and_origins_are_tracked() {
     let loaded = load(Sources {
         environment: vec![
             ("PATH".to_owned(), "/bin".to_owned()),
@@ -62,11 +62,16 @@ fn later_layers_win_and_every_value_remembers_its_source() {
 }
 
 #[test]
-fn every_form_of_a_table_is_read() {
+fn accepts_all_table_and_value_syntaxes() {
     for text in [
-        "[server]\nstatus-addr = \"127.0.0.1:9\"\n[node]\nlabels = { zone = \"a\", host = \"h\" }\n",
+        "[server]\n\
+         status-addr = \"127.0.0.1:9\"\n\
+         [node]\n\
+         labels = { zone = \"a\", host = \"h\" }\n",
         "server.status-addr = \"127.0.0.1:9\"\n[node.labels]\nzone = \"a\"\nhost = \"h\"\n",
-        "server = { status-addr = \"127.0.0.1:9\" }\nnode.labels.zone = \"a\"\nnode.labels.host = \"h\"\n",
+        "server = { status-addr = \"127.0.0.1:9\" }\n\
+         node.labels.zone = \"a\"\n\
+         node.labels.host = \"h\"\n",
     ] {
         let config = load(with_file(text)).unwrap().config;
         assert_eq!(config.server.status_addr, "127.0.0.1:9");
@@ -92,7 +97,7 @@ fn every_form_of_a_table_is_read() {
 }
 
 #[test]
-fn all_problems_are_reported_at_once_with_their_places() {
+fn reports_all_problems_with_locations() {
     let text = "\
 [server]
 adr = \"127.0.0.1:20160\"
@@ -123,7 +128,7 @@ x = 1
 }
 
 #[test]
-fn flags_and_environment_are_named_in_errors() {
+fn errors_name_the_flag_or_variable() {
     let error = load(Sources {
         environment: vec![("TINYKV_SERVER__ADR".to_owned(), "x".to_owned())],
         settings: vec!["log.level=loud".to_owned(), "no-value".to_owned()],
@@ -141,7 +146,7 @@ fn flags_and_environment_are_named_in_errors() {
 }
 
 #[test]
-fn the_course_s_log_level_is_the_weakest_variable() {
+fn log_level_variable_has_lowest_precedence() {
     let level = |environment: &[(&str, &str)]| {
         let environment = environment
             .iter()
@@ -156,7 +161,7 @@ fn the_course_s_log_level_is_the_weakest_variable() {
 }
 
 #[test]
-fn text_that_is_no_toml_gives_every_syntax_error() {
+fn reports_every_toml_syntax_error() {
     insta::assert_snapshot!(errors_of("[server\naddr = \"x\"\n\n[log]\nlevel = \nformat = \"json\"\nformat = \"text\"\n"), @"
     TK1022: tinykv.toml:1:8 unclosed table, expected `]` / `tinykv config sample` prints a file that is valid
     TK1022: tinykv.toml:5:9 string values must be quoted, expected literal string / `tinykv config sample` prints a file that is valid
@@ -183,7 +188,7 @@ fn suggestions_name_the_nearest_setting() {
 }
 
 #[test]
-fn files_of_tikv_start_with_a_few_warnings() {
+fn tikv_config_loads_with_grouped_warnings() {
     let text = "\
 log-level = \"warn\"
 slow-log-file = \"slow.log\"
@@ -243,12 +248,14 @@ redact-info-log = \"marker\"
 }
 
 #[test]
-fn names_and_values_of_any_release_are_taken() {
+fn accepts_settings_from_any_tikv_or_pd_release() {
     for text in [
         "namespace-classifier = \"table\"\n",
         "[keyspaces]\npre-alloc = [\"a\"]\n",
         "[server]\nnotify-capacity = 40960\nmessages-per-tick = 4096\n",
-        "[server]\nrequest-batch-enable-cross-command = true\nrequest-batch-wait-duration = \"1ms\"\n",
+        "[server]\n\
+         request-batch-enable-cross-command = true\n\
+         request-batch-wait-duration = \"1ms\"\n",
         "[rocksdb]\nof-a-later-release = 1\n",
     ] {
         let loaded = load(with_file(text)).unwrap();
@@ -265,11 +272,14 @@ fn names_and_values_of_any_release_are_taken() {
     ] {
         assert_eq!(load(with_file(text)).unwrap().config, load(with_file("")).unwrap().config);
     }
-    assert!(load(with_file("[server]\nof-a-later-release = 1\n")).is_err(), "unknown names in [server] should be rejected");
+    assert!(
+        load(with_file("[server]\nof-a-later-release = 1\n")).is_err(),
+        "unknown names in [server] should be rejected"
+    );
 }
 
 #[test]
-fn time_to_live_is_an_api_mode_here() {
+fn enable_ttl_maps_to_api_mode() {
     for (text, api) in [
         ("enable-ttl = true\n", ApiMode::V1Ttl),
         ("enable-ttl = true\napi-version = 1\n", ApiMode::V1Ttl),
@@ -282,7 +292,7 @@ fn time_to_live_is_an_api_mode_here() {
 }
 
 #[test]
-fn zeros_that_tikv_and_pd_take_stop_no_start() {
+fn accepts_zero_values_from_tikv_and_pd() {
     let text = "schedule.low-space-ratio = 0.0\n[raftstore]\nraft-log-gc-tick-interval = \"0s\"\n\
                 split-region-check-tick-interval = \"0s\"\n";
     let loaded = load(with_file(text)).unwrap();
@@ -294,7 +304,7 @@ fn zeros_that_tikv_and_pd_take_stop_no_start() {
 }
 
 #[test]
-fn limits_follow_from_those_that_are_set() {
+fn derives_unset_limits_from_related_settings() {
     let regions = |text: &str| {
         let loaded = load(with_file(&format!("[coprocessor]\n{text}"))).unwrap();
         loaded.config.coprocessor
@@ -314,7 +324,7 @@ fn limits_follow_from_those_that_are_set() {
 }
 
 #[test]
-fn a_file_is_read_by_its_mark_and_another_encoding_is_called_one() {
+fn decodes_by_bom_and_rejects_other_encodings() {
     let text = "[log]\nlevel = \"warn\" # für später\n";
     let units = |mark: [u8; 2], bytes: fn(u16) -> [u8; 2]| {
         [mark.to_vec(), text.encode_utf16().flat_map(bytes).collect()].concat()
@@ -331,16 +341,13 @@ fn a_file_is_read_by_its_mark_and_another_encoding_is_called_one() {
     let unmarked = units([0xff, 0xfe], u16::to_le_bytes)[2..].to_vec();
     for (bytes, place) in [(latin_1, "f:2:19"), (unmarked, "f:1:2")] {
         let problem = File::decode("f", &bytes).unwrap_err();
-        assert_eq!(
-            problem.to_string(),
-            format!("{place} unsupported text encoding")
-        );
+        assert_eq!(problem.to_string(), format!("{place} unsupported text encoding"));
         assert_eq!(problem.remedy(), "save the file as UTF-8");
     }
 }
 
 #[test]
-fn files_of_the_course_and_of_pd_start_too() {
+fn course_and_pd_configs_load() {
     let text = "\
 name = \"pd-1\"
 data-dir = \"/pd\"
@@ -372,7 +379,7 @@ location-labels = []
 }
 
 #[test]
-fn what_would_be_less_safe_than_it_says_is_refused() {
+fn rejects_settings_that_are_unsafe_to_ignore() {
     let text = "\
 initial-cluster = \"a=http://10.0.0.1:2380,b=http://10.0.0.2:2380\"
 [security]
@@ -401,7 +408,7 @@ cert = \"a.pem\"
 }
 
 #[test]
-fn a_server_has_all_three_files_of_tls_or_none() {
+fn server_requires_all_tls_files_or_none() {
     let none = "client-urls = \"https://127.0.0.1:2379\"\n[security]\nroles-path = \"r\"\n";
     insta::assert_snapshot!(errors_of(none), @"
     TK1022: tinykv.toml:1:1 scheduler.addr is https://127.0.0.1:2379, which asks for TLS, and there are no certificates / name them: security.ca-path, cert-path and key-path; or write http://
@@ -419,7 +426,7 @@ fn a_server_has_all_three_files_of_tls_or_none() {
 }
 
 #[test]
-fn a_port_on_a_network_that_takes_plain_text_is_named_with_what_closes_it() {
+fn warns_about_non_loopback_plaintext_ports() {
     let open = "[server]\naddr = \"10.0.0.1:20160\"\nstatus-addr = \"10.0.0.1:20180\"\n";
     let tls = "[security]\nca-path = \"ca.pem\"\ncert-path = \"a.pem\"\nkey-path = \"a-key.pem\"\n";
     let warnings = |text: &str| report(&load(with_file(text)).unwrap().warnings);
@@ -435,7 +442,7 @@ fn a_port_on_a_network_that_takes_plain_text_is_named_with_what_closes_it() {
 }
 
 #[test]
-fn our_own_name_wins_over_theirs_in_one_file() {
+fn native_name_overrides_alias_in_same_file() {
     for text in [
         "data-dir = \"/theirs\"\n[node]\ndata-dir = \"/ours\"\n",
         "node.data-dir = \"/ours\"\ndata-dir = \"/theirs\"\n",
@@ -445,7 +452,7 @@ fn our_own_name_wins_over_theirs_in_one_file() {
 }
 
 #[test]
-fn an_advertised_wildcard_is_refused_and_a_listening_one_resolved() {
+fn wildcard_is_rejected_for_advertise_and_resolved_for_listen() {
     let machine = Machine { address: Some([10, 0, 0, 5].into()), ..Machine::default() };
     let sources = |text: &str| Sources { machine: machine.clone(), ..with_file(text) };
 
@@ -465,12 +472,12 @@ fn an_advertised_wildcard_is_refused_and_a_listening_one_resolved() {
     assert_eq!(loaded.warnings.len(), 2);
     assert!(loaded.warnings.iter().all(|warning| warning.code == Code::PlainText));
 
-    let alone = load(with_file("scheduler.addr = \"0.0.0.0:2379\"\n")).unwrap();
-    assert_eq!(alone.config.scheduler.advertise_addr, "127.0.0.1:2379");
+    let standalone = load(with_file("scheduler.addr = \"0.0.0.0:2379\"\n")).unwrap();
+    assert_eq!(standalone.config.scheduler.advertise_addr, "127.0.0.1:2379");
 }
 
 #[test]
-fn lists_of_addresses_keep_the_brackets_of_ipv6() {
+fn address_lists_preserve_ipv6_brackets() {
     for list in [
         "[::1]:1,pd:2,[fd00::3]:3",
         "[::1]:1 pd:2; [FD00:0::3]:3",
@@ -492,7 +499,7 @@ fn lists_of_addresses_keep_the_brackets_of_ipv6() {
 }
 
 #[test]
-fn a_scheduler_on_every_ipv6_interface_advertises_the_family_of_its_peers() {
+fn ipv6_wildcard_scheduler_advertises_peer_address_family() {
     let advertised = |ipv4: Option<&str>, text: &str| {
         let address = ipv4.map(|ip| ip.parse().unwrap());
         let machine =
@@ -506,7 +513,7 @@ fn a_scheduler_on_every_ipv6_interface_advertises_the_family_of_its_peers() {
 }
 
 #[test]
-fn values_that_contradict_each_other_are_refused() {
+fn rejects_conflicting_and_out_of_range_values() {
     let text = "\
 [server]
 addr = \"127.0.0.1:2379\"
@@ -530,14 +537,16 @@ pd-heartbeat-tick-interval = \"1ms\"
     TK1022: tinykv.toml:11:1 raftstore.pd-heartbeat-tick-interval is shorter than 10ms / `tinykv config sample` shows what each setting takes
     "#);
     // Only the listeners that this process runs can conflict.
-    let alone = Sources {
+    let standalone = Sources {
         roles: Roles { scheduler: false, store: true },
         settings: vec!["server.addr=127.0.0.1:2379".to_owned()],
         ..Sources::new(Base::Server)
     };
-    assert!(load(alone).is_ok());
+    assert!(load(standalone).is_ok());
     // Listeners on port 0 never conflict.
-    let free = "server.addr = \"127.0.0.1:0\"\nserver.status-addr = \"127.0.0.1:0\"\nscheduler.addr = \"127.0.0.1:0\"\n";
+    let free = "server.addr = \"127.0.0.1:0\"\n\
+         server.status-addr = \"127.0.0.1:0\"\n\
+         scheduler.addr = \"127.0.0.1:0\"\n";
     assert!(load(with_file(free)).is_ok());
 }
 
@@ -554,7 +563,7 @@ fn unsynced_writes_are_allowed_with_a_warning() {
 }
 
 #[test]
-fn the_memory_limit_follows_the_machine_of_a_server_only() {
+fn only_servers_derive_memory_limit_from_machine() {
     let limit = |base, memory| {
         let machine = Machine { memory, ..Machine::default() };
         load(Sources { machine, ..Sources::new(base) }).unwrap()
@@ -575,7 +584,7 @@ fn the_memory_limit_follows_the_machine_of_a_server_only() {
 }
 
 #[test]
-fn the_course_s_programs_have_its_names_and_no_fixed_status_port() {
+fn course_defaults_use_host_name_and_ephemeral_status_port() {
     let machine = Machine { hostname: Some("host".to_owned()), ..Machine::default() };
     let config = load(Sources { machine, ..Sources::new(Base::Course) }).unwrap().config;
     assert_eq!(
@@ -593,7 +602,7 @@ fn the_course_s_programs_have_its_names_and_no_fixed_status_port() {
 }
 
 #[test]
-fn the_sample_is_the_defaults_whether_settings_are_on_or_off() {
+fn sample_yields_defaults_commented_or_not() {
     let with_file = |text: &str| Sources { base: Base::Server, ..with_file(text) };
     let sample = sample();
     let off = load(with_file(&sample)).unwrap();
@@ -611,7 +620,7 @@ fn the_sample_is_the_defaults_whether_settings_are_on_or_off() {
 }
 
 #[test]
-fn json_has_every_setting_under_its_name() {
+fn json_contains_every_setting() {
     let json = Config::default().to_json();
     for setting in SETTINGS {
         let (section, key) = setting.name.split_once('.').unwrap();
@@ -623,7 +632,7 @@ fn json_has_every_setting_under_its_name() {
 }
 
 #[test]
-fn names_are_unique_and_have_the_section_they_stand_in() {
+fn setting_names_are_unique_and_match_their_section() {
     let mut names: Vec<&str> = SETTINGS.iter().map(|setting| setting.name).collect();
     for name in &names {
         let (section, key) = name.split_once('.').unwrap();
@@ -638,7 +647,7 @@ fn names_are_unique_and_have_the_section_they_stand_in() {
 }
 
 #[test]
-fn the_network_has_threads_on_every_machine() {
+fn network_thread_count_is_at_least_one() {
     let mut server = Config::default().server;
     assert_eq!((server.threads(1), server.threads(8)), (1, 4));
     server.grpc_concurrency = 3;
@@ -646,18 +655,18 @@ fn the_network_has_threads_on_every_machine() {
 }
 
 #[test]
-fn reads_have_threads_and_memory_on_every_machine() {
+fn read_pool_size_and_response_quota_defaults() {
     let mut config = Config::default();
     let threads = |config: &Config| [0, 1, 8].map(|processors| config.readpool.threads(processors));
     assert_eq!(threads(&config), [2, 2, 9]);
     config.readpool.max_thread_count = 1;
     assert_eq!(threads(&config), [2, 2, 2]);
-    let mib_of_answers = |config: &Config| config.answer_memory().0 >> 20;
-    assert_eq!(mib_of_answers(&config), 74);
+    let response_mib = |config: &Config| config.response_memory_quota().0 >> 20;
+    assert_eq!(response_mib(&config), 74);
     config.memory.limit = ByteSize::gib(4);
-    assert_eq!(mib_of_answers(&config), 816);
+    assert_eq!(response_mib(&config), 816);
     config.server.end_point_memory_quota = ByteSize::mib(1);
-    assert_eq!(config.answer_memory(), ByteSize::mib(1));
+    assert_eq!(config.response_memory_quota(), ByteSize::mib(1));
     let file = "[readpool.unified]\nmax-thread-count = 4\n[readpool.storage]\nhigh-concurrency = 4";
     let loaded = load(with_file(file)).unwrap();
     assert_eq!(loaded.config.readpool.max_thread_count, 4);

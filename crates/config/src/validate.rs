@@ -43,12 +43,11 @@ impl Finding {
         }
     }
 
-    fn no_address(setting: &'static str, why: &AddressError) -> Finding {
+    fn invalid_address(setting: &'static str, why: &AddressError) -> Finding {
         match why {
             AddressError::Malformed(_) => Finding::invalid(setting, why),
-            AddressError::Tls(_) => Finding::invalid(setting, why).with_remedy(
-                "set security.ca-path, cert-path and key-path, or use http://",
-            ),
+            AddressError::Tls(_) => Finding::invalid(setting, why)
+                .with_remedy("set security.ca-path, cert-path and key-path, or use http://"),
         }
     }
 
@@ -167,8 +166,10 @@ fn replication(config: &Config, found: &mut Vec<Finding>) {
     let (heartbeat, election) =
         (raftstore.raft_heartbeat_ticks, raftstore.raft_election_timeout_ticks);
     if heartbeat == 0 || election <= heartbeat || 1000 < election {
-        let message =
-            format!("must be greater than raft-heartbeat-ticks ({heartbeat}) and at most 1000, got {election}; raft-heartbeat-ticks must be at least 1");
+        let message = format!(
+            "must be greater than raft-heartbeat-ticks ({heartbeat}) and at most 1000, got \
+             {election}; raft-heartbeat-ticks must be at least 1"
+        );
         found.push(Finding::invalid("raftstore.raft-election-timeout-ticks", message));
     }
     let regions = &config.coprocessor;
@@ -181,7 +182,10 @@ fn replication(config: &Config, found: &mut Vec<Finding>) {
         ),
     ] {
         if split == 0 || max < split {
-            found.push(Finding::invalid(setting, "must be greater than 0 and must not exceed the corresponding region-max setting"));
+            found.push(Finding::invalid(
+                setting,
+                "must be greater than 0 and must not exceed the corresponding region-max setting",
+            ));
         }
     }
 }
@@ -220,7 +224,7 @@ fn listen_addresses(config: &Config, roles: Roles, found: &mut Vec<Finding>) {
     let mut listen = |setting: &'static str, text: &str, found: &mut Vec<Finding>| match text
         .parse::<Address>()
     {
-        Err(why) => found.push(Finding::no_address(setting, &why)),
+        Err(why) => found.push(Finding::invalid_address(setting, &why)),
         Ok(address) => {
             let clash = listeners.iter().find(|(_, other)| {
                 let same_host =
@@ -230,7 +234,9 @@ fn listen_addresses(config: &Config, roles: Roles, found: &mut Vec<Finding>) {
             if let Some((other, _)) = clash {
                 found.push(
                     Finding::invalid(setting, format_args!("({text}) conflicts with {other}"))
-                        .with_remedy("give each listener its own port, or use port 0 to pick a free one"),
+                        .with_remedy(
+                            "give each listener its own port, or use port 0 to pick a free one",
+                        ),
                 );
             }
             listeners.push((setting, address));
@@ -261,7 +267,7 @@ fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>
             continue;
         }
         match text.parse::<Address>() {
-            Err(why) => found.push(Finding::no_address(setting, &why)),
+            Err(why) => found.push(Finding::invalid_address(setting, &why)),
             Ok(address) if address.is_wildcard() => {
                 let remedy = machine.address.or(machine.ipv6_address).map(|ip| {
                     let dialled = Address { host: ip.to_string(), port: address.port };
@@ -281,8 +287,11 @@ fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>
     let scheduler = &config.scheduler;
     if scheduler.endpoints.is_empty() {
         found.push(
-            Finding::invalid("scheduler.endpoints", "is empty, but a store needs at least one scheduler address")
-                .with_remedy("scheduler.endpoints = [\"127.0.0.1:2379\"]"),
+            Finding::invalid(
+                "scheduler.endpoints",
+                "is empty, but a store needs at least one scheduler address",
+            )
+            .with_remedy("scheduler.endpoints = [\"127.0.0.1:2379\"]"),
         );
     }
     if !scheduler.join.is_empty() && !scheduler.initial_cluster.is_empty() {
@@ -296,7 +305,7 @@ fn dialed_addresses(config: &Config, machine: &Machine, found: &mut Vec<Finding>
     ] {
         for address in addresses {
             match address.parse::<Address>() {
-                Err(why) => found.push(Finding::no_address(setting, &why)),
+                Err(why) => found.push(Finding::invalid_address(setting, &why)),
                 Ok(address) if address.port == 0 || address.is_wildcard() => {
                     let what = format_args!("contains {address}, which cannot be dialled");
                     found.push(Finding::invalid(setting, what));
@@ -332,7 +341,8 @@ pub(crate) fn warnings(config: &Config, roles: Roles) -> Vec<Finding> {
         found.push(Finding {
             setting: "storage.sync",
             code: Code::UnsyncedWrites,
-            message: "storage.sync = \"os\": a power failure can lose acknowledged writes".to_owned(),
+            message: "storage.sync = \"os\": a power failure can lose acknowledged writes"
+                .to_owned(),
             remedy: None,
         });
     }

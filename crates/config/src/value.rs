@@ -281,9 +281,9 @@ impl SettingValue for BTreeMap<String, String> {
                 .map(str::trim)
                 .filter(|pair| !pair.is_empty())
                 .map(|pair| {
-                    let (key, value) = pair
-                        .split_once('=')
-                        .ok_or_else(|| format!("must be a list of KEY=VALUE pairs, got \"{pair}\""))?;
+                    let (key, value) = pair.split_once('=').ok_or_else(|| {
+                        format!("must be a list of KEY=VALUE pairs, got \"{pair}\"")
+                    })?;
                     Ok((key.trim().to_owned(), value.trim().to_owned()))
                 })
                 .collect(),

@@ -78,14 +78,14 @@ impl Rows {
         (&self.data[start..end], &self.data[end..self.keys[at + 1].0])
     }
 
-    fn place(&self, key: &[u8]) -> usize {
+    fn offset(&self, key: &[u8]) -> usize {
         self.keys.partition_point(|&(start, end)| start < end && &self.data[start..end] < key)
     }
 }
 
 impl Source for Rows {
     fn seek(&mut self, range: &KeyRange, _: Direction, _: bool) -> Result<()> {
-        (self.next, self.end) = (self.place(&range.start), self.place(&range.end));
+        (self.next, self.end) = (self.offset(&range.start), self.offset(&range.end));
         Ok(())
     }
 
@@ -98,7 +98,7 @@ impl Source for Rows {
     }
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
-        let (found, value) = self.pair(self.place(key));
+        let (found, value) = self.pair(self.offset(key));
         Ok((found == key).then(|| Bytes::copy_from_slice(value)))
     }
 }
@@ -132,17 +132,17 @@ fn index(columns: &[usize]) -> Executor {
     }
 }
 
-fn ordered(value: i64) -> Option<Bytes> {
+fn comparable_int(value: i64) -> Option<Bytes> {
     Some(Bytes::copy_from_slice(&(value ^ i64::MIN).to_be_bytes()))
 }
 
 /// Returns a reference to the scan column at `offset`.
-fn column(place: i64) -> Expr {
-    Expr { tp: Some(ExprType::ColumnRef.into()), val: ordered(place), ..Expr::default() }
+fn column(offset: i64) -> Expr {
+    Expr { tp: Some(ExprType::ColumnRef.into()), val: comparable_int(offset), ..Expr::default() }
 }
 
 fn int(value: i64) -> Expr {
-    Expr { tp: Some(ExprType::Int64.into()), val: ordered(value), ..Expr::default() }
+    Expr { tp: Some(ExprType::Int64.into()), val: comparable_int(value), ..Expr::default() }
 }
 
 fn call(signature: Sig, children: Vec<Expr>) -> Expr {
@@ -150,8 +150,8 @@ fn call(signature: Sig, children: Vec<Expr>) -> Expr {
     Expr { tp, sig, children, ..Expr::default() }
 }
 
-fn less_than(place: i64, limit: i64) -> Executor {
-    let conditions = vec![call(Sig::LtInt, vec![column(place), int(limit)])];
+fn less_than(offset: i64, limit: i64) -> Executor {
+    let conditions = vec![call(Sig::LtInt, vec![column(offset), int(limit)])];
     let selection = Some(Selection { conditions });
     Executor { tp: Some(ExecType::TypeSelection.into()), selection, ..Executor::default() }
 }
@@ -178,8 +178,8 @@ fn limit(limit: u64) -> Executor {
     Executor { tp: Some(ExecType::TypeLimit.into()), limit, ..Executor::default() }
 }
 
-fn plan(executors: Vec<Executor>, answered: u32) -> Bytes {
-    let output_offsets = (0..answered).collect();
+fn plan(executors: Vec<Executor>, output_columns: u32) -> Bytes {
+    let output_offsets = (0..output_columns).collect();
     DagRequest { executors, output_offsets, ..DagRequest::default() }.encode_to_vec().into()
 }
 
@@ -194,8 +194,8 @@ fn best(rows: &mut Rows, plan: &Bytes, ranges: &[KeyRange], times: u32) -> (Dura
     let rounds = (0..ROUNDS).map(|_| {
         let (start, mut len) = (cpu_time(), 0);
         for _ in 0..times {
-            let answer = coprocessor::select(plan.clone(), ranges, rows, &mut Unlimited).unwrap();
-            len = black_box(answer).len();
+            let response = coprocessor::select(plan.clone(), ranges, rows, &mut Unlimited).unwrap();
+            len = black_box(response).len();
         }
         ((cpu_time() - start) / times, len)
     });
@@ -205,7 +205,7 @@ fn best(rows: &mut Rows, plan: &Bytes, ranges: &[KeyRange], times: u32) -> (Dura
 fn main() {
     use ExprType::{Avg, Count, Max, Sum};
 
-    let wanted = std::env::args().nth(1).unwrap_or_default();
+    let filter = std::env::args().nth(1).unwrap_or_default();
     let mut rows = Rows::new();
     let record = |handle| Bytes::from(key::record_key(TABLE, handle));
     let records = KeyRange::new(record(0), record(ROWS));
@@ -266,7 +266,7 @@ fn main() {
             plan(vec![index(&[A]), less_than(0, half), group(&[(Count, int(1))], vec![])], 1),
         ),
     ] {
-        if !name.contains(&wanted) {
+        if !name.contains(&filter) {
             continue;
         }
         let (time, len) = best(&mut rows, &plan, std::slice::from_ref(range), 1);
@@ -283,7 +283,7 @@ fn main() {
         ("50 point gets by primary key", &points[..], &all),
         ("table scan with limit 1", &[records.clone()][..], &plan(vec![table(&[ID]), limit(1)], 1)),
     ] {
-        if !name.contains(&wanted) {
+        if !name.contains(&filter) {
             continue;
         }
         let (time, len) = best(&mut rows, plan, ranges, POINTS / ranges.len() as u32);

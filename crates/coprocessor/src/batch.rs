@@ -33,18 +33,18 @@ pub(crate) struct Batch {
 
 /// Row positions within a batch, in ascending order.
 #[derive(Clone, Debug)]
-pub(crate) enum Places<'a> {
+pub(crate) enum Positions<'a> {
     /// All positions from 0 up to the given length.
     All(usize),
     /// An explicit list of positions.
-    These(Cow<'a, [u32]>),
+    Subset(Cow<'a, [u32]>),
 }
 
-impl Places<'_> {
+impl Positions<'_> {
     pub(crate) fn len(&self) -> usize {
         match self {
-            Places::All(len) => *len,
-            Places::These(places) => places.len(),
+            Positions::All(len) => *len,
+            Positions::Subset(positions) => positions.len(),
         }
     }
 
@@ -52,15 +52,15 @@ impl Places<'_> {
     #[inline]
     pub(crate) fn get(&self, nth: usize) -> usize {
         match self {
-            Places::All(_) => nth,
-            Places::These(places) => places[nth] as usize,
+            Positions::All(_) => nth,
+            Positions::Subset(positions) => positions[nth] as usize,
         }
     }
 
     /// Returns the subset of positions at the given indices.
-    pub(crate) fn pick(&self, these: &[u32]) -> Places<'static> {
-        let places = these.iter().map(|&nth| self.get(nth as usize) as u32);
-        Places::These(Cow::Owned(places.collect()))
+    pub(crate) fn pick(&self, indices: &[u32]) -> Positions<'static> {
+        let positions = indices.iter().map(|&nth| self.get(nth as usize) as u32);
+        Positions::Subset(Cow::Owned(positions.collect()))
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = usize> {
@@ -113,7 +113,7 @@ impl Batch {
 
     /// Decodes the columns at `indexes` eagerly as each record is pushed, so the encoded row need
     /// not be retained for them.
-    pub(crate) fn decode_at_once(&mut self, indexes: &[usize], capacity: usize) -> Result<()> {
+    pub(crate) fn decode_eagerly(&mut self, indexes: &[usize], capacity: usize) -> Result<()> {
         for &index in indexes {
             self.columns.push(Decoded::new(&self.schema, index, capacity)?);
         }
@@ -123,11 +123,11 @@ impl Batch {
     /// Appends a record and decodes its eager columns. Also retains the encoded record if
     /// `keep_row` is set.
     #[inline]
-    pub(crate) fn push_record(&mut self, handle: i64, value: &[u8], is_kept: bool) -> Result<()> {
+    pub(crate) fn push_record(&mut self, handle: i64, value: &[u8], keep_row: bool) -> Result<()> {
         if !self.columns.is_empty() {
             self.schema.decode_record(handle, value, &mut self.columns)?;
         }
-        if is_kept {
+        if keep_row {
             self.rows.push_with(|row| put_record(handle, value, row));
         }
         self.len += 1;
@@ -141,35 +141,37 @@ impl Batch {
     }
 
     /// Appends a row without data, for plans that only need the row count.
-    pub(crate) fn push_nothing(&mut self) {
+    pub(crate) fn push_empty_row(&mut self) {
         self.len += 1;
     }
 
     /// Returns the positions of the selected rows.
-    pub(crate) fn places(&self) -> Places<'_> {
+    pub(crate) fn positions(&self) -> Positions<'_> {
         match &self.selected {
-            Some(selected) => Places::These(Cow::Borrowed(selected)),
-            None => Places::All(self.len),
+            Some(selected) => Positions::Subset(Cow::Borrowed(selected)),
+            None => Positions::All(self.len),
         }
     }
 
     /// Narrows the selection to `positions`, which must be a subset of the current selection.
-    pub(crate) fn select(&mut self, places: Vec<u32>) {
-        if places.len() < self.len() {
-            self.selected = Some(places);
+    pub(crate) fn select(&mut self, positions: Vec<u32>) {
+        if positions.len() < self.len() {
+            self.selected = Some(positions);
         }
     }
 
     /// Keeps only the first `len` selected rows.
     pub(crate) fn truncate(&mut self, len: usize) {
         if len < self.len() {
-            self.select(self.places().iter().take(len).map(|place| place as u32).collect());
+            self.select(
+                self.positions().iter().take(len).map(|position| position as u32).collect(),
+            );
         }
     }
 
     /// Keeps only the selected rows before `position`.
-    pub(crate) fn cut(&mut self, place: usize) {
-        self.truncate(self.places().iter().take_while(|&at| at < place).count());
+    pub(crate) fn truncate_at(&mut self, position: usize) {
+        self.truncate(self.positions().iter().take_while(|&at| at < position).count());
     }
 
     /// Decodes the columns at `indexes` that are not decoded yet. `indexes` must be ascending.
@@ -183,11 +185,11 @@ impl Batch {
             .map(|&index| Decoded::new(&self.schema, index, self.len))
             .collect::<Result<Vec<_>>>()?;
         let mut held = 0;
-        for place in self.places().iter() {
+        for position in self.positions().iter() {
             if self.selected.is_some() {
-                columns.iter_mut().for_each(|decoded| decoded.column.pad(place));
+                columns.iter_mut().for_each(|decoded| decoded.column.pad(position));
             }
-            self.schema.decode(self.rows.get(place), &mut columns)?;
+            self.schema.decode(self.rows.get(position), &mut columns)?;
             let now = data_len(&columns);
             cx.grow(now - held)?;
             held = now;
@@ -203,8 +205,8 @@ impl Batch {
     }
 
     /// Returns the encoded row at `position`. It can be pushed to any batch with the same schema.
-    pub(crate) fn row(&self, place: usize) -> &[u8] {
-        self.rows.get(place)
+    pub(crate) fn row(&self, position: usize) -> &[u8] {
+        self.rows.get(position)
     }
 
     /// Returns the schema of the rows.

@@ -2,7 +2,7 @@
 
 use proto::tipb;
 
-use crate::{Allowance, Error, Result};
+use crate::{Budget, Error, Result};
 
 /// The request options that affect evaluation.
 #[derive(Clone, Copy, Debug, Default)]
@@ -17,7 +17,7 @@ pub(crate) struct Settings {
 
 /// The evaluation context of one request.
 pub(crate) struct Context<'a> {
-    allowance: &'a mut dyn Allowance,
+    budget: &'a mut dyn Budget,
     /// Memory usage in bytes at the last call to `report_memory`.
     counted: usize,
     /// Bytes reported through `grow` since the last call to `report_memory`.
@@ -29,9 +29,9 @@ pub(crate) struct Context<'a> {
 
 /// The budget is rechecked each time memory grows by this many bytes. Producing data takes time, so
 /// this also paces the deadline checks.
-const STEP: usize = 1 << 20;
+const CHECK_INTERVAL_BYTES: usize = 1 << 20;
 /// The default limit on warnings in a response. Matches TiKV.
-const WARNINGS: u64 = 64;
+const DEFAULT_MAX_WARNINGS: u64 = 64;
 /// The largest warning limit that MySQL allows.
 const WARNINGS_MAX: u64 = 65_535;
 
@@ -50,41 +50,34 @@ const DIVISION_BY_ZERO: i32 = 1365;
 const TRUNCATED: i32 = 1292;
 
 /// Returns MySQL's out-of-range error for the expression `expr`, whose result overflows type `ty`.
-pub(crate) fn out_of_range(ty: &str, what: &str) -> Error {
-    let message = format!("{ty} value is out of range in '{what}'");
+pub(crate) fn out_of_range(ty: &str, expr: &str) -> Error {
+    let message = format!("{ty} value is out of range in '{expr}'");
     Error::Value { code: OUT_OF_RANGE, message }
 }
 
 impl<'a> Context<'a> {
-    pub(crate) fn new(allowance: &'a mut dyn Allowance, settings: Settings) -> Context<'a> {
-        Context {
-            allowance,
-            counted: 0,
-            grown: 0,
-            settings,
-            warnings: Vec::new(),
-            warning_count: 0,
-        }
+    pub(crate) fn new(budget: &'a mut dyn Budget, settings: Settings) -> Context<'a> {
+        Context { budget, counted: 0, grown: 0, settings, warnings: Vec::new(), warning_count: 0 }
     }
 
     /// Records a total memory usage of `bytes` and checks the budget.
-    pub(crate) fn count(&mut self, bytes: usize) -> Result<()> {
+    pub(crate) fn report_memory(&mut self, bytes: usize) -> Result<()> {
         self.counted = bytes;
         self.grown = 0;
-        self.allowance.check(bytes)
+        self.budget.check(bytes)
     }
 
     /// Records that memory usage grew by `bytes`. Checks the budget every [`CHECK_INTERVAL_BYTES`].
     #[inline]
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<()> {
-        let before = self.grown / STEP;
+        let before = self.grown / CHECK_INTERVAL_BYTES;
         self.grown += bytes;
-        if before == self.grown / STEP { Ok(()) } else { self.check() }
+        if before == self.grown / CHECK_INTERVAL_BYTES { Ok(()) } else { self.check() }
     }
 
     /// Checks the budget against the current memory usage.
     pub(crate) fn check(&mut self) -> Result<()> {
-        self.allowance.check(self.counted + self.grown)
+        self.budget.check(self.counted + self.grown)
     }
 
     /// Handles a division by zero according to the statement flags and SQL mode. On success, the
@@ -114,9 +107,9 @@ impl<'a> Context<'a> {
     /// Returns MySQL error 1292 unless the statement flags ignore truncation or downgrade it to a
     /// warning.
     pub(crate) fn truncated(&mut self, ty: &str, text: &[u8]) -> Result<()> {
-        const SHOWN: usize = 128;
+        const MAX_QUOTED_LEN: usize = 128;
         let error = || {
-            let text = String::from_utf8_lossy(&text[..text.len().min(SHOWN)]);
+            let text = String::from_utf8_lossy(&text[..text.len().min(MAX_QUOTED_LEN)]);
             let message = format!("Truncated incorrect {ty} value: '{text}'");
             Error::Value { code: TRUNCATED, message }
         };
@@ -133,8 +126,8 @@ impl<'a> Context<'a> {
 
     fn warn(&mut self, warning: impl FnOnce() -> Error) {
         self.warning_count += 1;
-        let most = self.settings.warnings.unwrap_or(WARNINGS).min(WARNINGS_MAX);
-        if (self.warnings.len() as u64) < most
+        let limit = self.settings.warnings.unwrap_or(DEFAULT_MAX_WARNINGS).min(WARNINGS_MAX);
+        if (self.warnings.len() as u64) < limit
             && let Error::Value { code, message } = warning()
         {
             self.warnings.push(tipb::Error { code: Some(code), msg: Some(message) });
@@ -143,13 +136,13 @@ impl<'a> Context<'a> {
 
     /// Returns the number of stored warnings and the total warning count, for use with
     /// `rollback_warnings`.
-    pub(crate) fn warnings_noted(&self) -> (usize, i64) {
+    pub(crate) fn warnings_checkpoint(&self) -> (usize, i64) {
         (self.warnings.len(), self.warning_count)
     }
 
     /// Discards the warnings raised since the given checkpoint.
-    pub(crate) fn forget_warnings(&mut self, (spelled, all): (usize, i64)) {
-        self.warnings.truncate(spelled);
+    pub(crate) fn rollback_warnings(&mut self, (stored, all): (usize, i64)) {
+        self.warnings.truncate(stored);
         self.warning_count = all;
     }
 

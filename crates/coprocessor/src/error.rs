@@ -35,5 +35,5 @@ pub enum Error {
     },
     /// The request exceeded its deadline or memory limit, or was cancelled.
     #[error("{0}")]
-    GivenUp(String),
+    Aborted(String),
 }

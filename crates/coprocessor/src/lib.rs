@@ -24,7 +24,6 @@
 #![forbid(unsafe_code)]
 
 mod analyze;
-mod answer;
 mod batch;
 pub mod codec;
 mod column;
@@ -33,6 +32,7 @@ mod error;
 mod exec;
 mod expr;
 mod plan;
+mod response;
 mod rows;
 mod source;
 mod value;
@@ -40,4 +40,4 @@ mod value;
 pub use analyze::analyze;
 pub use error::{Error, Result};
 pub use plan::select;
-pub use source::{Allowance, Direction, Source, Unlimited};
+pub use source::{Budget, Direction, Source, Unlimited};

@@ -65,7 +65,7 @@ pub(crate) struct Decoded {
     pub(crate) column: Column,
     /// The position of the cell in the previous row. Rows of a table usually share a layout, so
     /// this avoids a search.
-    near: usize,
+    hint: usize,
 }
 
 impl Decoded {
@@ -75,25 +75,25 @@ impl Decoded {
     /// Returns `Unsupported` if the column's type is not supported.
     pub(crate) fn new(schema: &Schema, index: usize, capacity: usize) -> Result<Decoded> {
         let ty = schema.columns[index].ty.map_err(unsupported)?;
-        Ok(Decoded { index, column: Column::new(ty, capacity), near: 0 })
+        Ok(Decoded { index, column: Column::new(ty, capacity), hint: 0 })
     }
 }
 
 /// An error from processing a row, before the row's key is attached to it.
-enum Flaw {
+enum RowFailure {
     Decode(DecodeError),
     Other(Error),
 }
 
-impl From<DecodeError> for Flaw {
-    fn from(error: DecodeError) -> Flaw {
-        Flaw::Decode(error)
+impl From<DecodeError> for RowFailure {
+    fn from(error: DecodeError) -> RowFailure {
+        RowFailure::Decode(error)
     }
 }
 
-impl From<Error> for Flaw {
-    fn from(error: Error) -> Flaw {
-        Flaw::Other(error)
+impl From<Error> for RowFailure {
+    fn from(error: Error) -> RowFailure {
+        RowFailure::Other(error)
     }
 }
 
@@ -121,7 +121,7 @@ impl Schema {
             }
             Ok(())
         };
-        decode().map_err(|error| self.flawed(row, error.into()))
+        decode().map_err(|error| self.row_error(row, error.into()))
     }
 
     /// Decodes a table record into `columns`, which must be sorted by schema offset.
@@ -133,7 +133,7 @@ impl Schema {
         columns: &mut [Decoded],
     ) -> Result<()> {
         self.decode_cells(handle, value, columns)
-            .map_err(|error| self.flawed_record(handle, error.into()))
+            .map_err(|error| self.record_error(handle, error.into()))
     }
 
     #[inline]
@@ -144,7 +144,7 @@ impl Schema {
         columns: &mut [Decoded],
     ) -> Result<(), DecodeError> {
         let mut row = None;
-        for Decoded { index, column, near } in columns {
+        for Decoded { index, column, hint } in columns {
             let info = &self.columns[*index];
             if info.is_handle {
                 column.push_int(handle)?;
@@ -154,7 +154,7 @@ impl Schema {
                 Some(row) => row,
                 None => row.insert(Row::parse(value)?),
             };
-            match row.cell_near(info.id, near)? {
+            match row.cell_with_hint(info.id, hint)? {
                 Cell::Raw(raw) => column.push_raw(raw)?,
                 Cell::Null => column.push_null(),
                 Cell::Datum(datum) => column.push_datum(datum)?,
@@ -180,7 +180,7 @@ impl Schema {
             RowSource::Record { .. } => self.write_record(row, offsets, out, cx),
             _ => self.write_datums(row, offsets, ends, out, cx),
         };
-        written.map_err(|flaw| self.flawed(row, flaw))
+        written.map_err(|failure| self.row_error(row, failure))
     }
 
     fn write_record(
@@ -189,9 +189,9 @@ impl Schema {
         offsets: &[usize],
         out: &mut Vec<u8>,
         cx: &mut Context<'_>,
-    ) -> Result<(), Flaw> {
+    ) -> Result<(), RowFailure> {
         let (handle, value) = record(row);
-        let (mut row, mut near) = (None, 0);
+        let (mut row, mut hint) = (None, 0);
         for &offset in offsets {
             let before = out.len();
             let info = &self.columns[offset];
@@ -203,7 +203,7 @@ impl Schema {
                 Some(row) => row,
                 None => row.insert(Row::parse(value)?),
             };
-            match row.cell_near(info.id, &mut near)? {
+            match row.cell_with_hint(info.id, &mut hint)? {
                 Cell::Raw(raw) => match info.ty.map_err(unsupported)? {
                     Type::Int => datum::write_int(out, row::int(raw)?),
                     Type::Uint => datum::write_uint(out, row::uint(raw)?),
@@ -229,7 +229,7 @@ impl Schema {
         ends: &mut Vec<usize>,
         out: &mut Vec<u8>,
         cx: &mut Context<'_>,
-    ) -> Result<(), Flaw> {
+    ) -> Result<(), RowFailure> {
         let Some(last) = offsets.iter().max() else { return Ok(()) };
         ends.clear();
         ends.push(0);
@@ -252,31 +252,31 @@ impl Schema {
     }
 
     /// Converts a failure into an [`Error`], attaching the row's key to decoding errors.
-    fn flawed(&self, row: &[u8], flaw: Flaw) -> Error {
+    fn row_error(&self, row: &[u8], failure: RowFailure) -> Error {
         match self.source {
-            RowSource::Record { .. } => self.flawed_record(record(row).0, flaw),
+            RowSource::Record { .. } => self.record_error(record(row).0, failure),
             RowSource::Entry { table, index } => {
                 let mut key = key::index_key(table, index, &[], None);
                 key.extend_from_slice(row);
-                corrupt(key, flaw)
+                corrupt(key, failure)
             }
-            RowSource::Computed => corrupt(row.to_vec(), flaw),
+            RowSource::Computed => corrupt(row.to_vec(), failure),
         }
     }
 
     #[cold]
-    fn flawed_record(&self, handle: i64, flaw: Flaw) -> Error {
+    fn record_error(&self, handle: i64, failure: RowFailure) -> Error {
         match self.source {
-            RowSource::Record { table } => corrupt(key::record_key(table, handle), flaw),
-            _ => corrupt(Vec::new(), flaw),
+            RowSource::Record { table } => corrupt(key::record_key(table, handle), failure),
+            _ => corrupt(Vec::new(), failure),
         }
     }
 }
 
-fn corrupt(key: Vec<u8>, flaw: Flaw) -> Error {
-    match flaw {
-        Flaw::Decode(error) => Error::Corrupt { key, why: error.to_string() },
-        Flaw::Other(error) => error,
+fn corrupt(key: Vec<u8>, failure: RowFailure) -> Error {
+    match failure {
+        RowFailure::Decode(error) => Error::Corrupt { key, why: error.to_string() },
+        RowFailure::Other(error) => error,
     }
 }
 
@@ -289,7 +289,8 @@ pub(crate) fn put_record(handle: i64, value: &[u8], out: &mut Vec<u8>) {
 
 /// Splits a row written by [`put_record`] into its handle and value.
 fn record(row: &[u8]) -> (i64, &[u8]) {
-    let (handle, value) = row.split_first_chunk().expect("record row must start with an 8-byte handle");
+    let (handle, value) =
+        row.split_first_chunk().expect("record row must start with an 8-byte handle");
     (i64::from_ne_bytes(*handle), value)
 }
 

@@ -29,7 +29,7 @@ pub trait Source {
 }
 
 /// The resource budget of a request. It is checked after every batch of rows.
-pub trait Allowance {
+pub trait Budget {
     /// Checks whether the request may continue, given its total memory usage of `bytes`.
     ///
     /// # Errors
@@ -41,7 +41,7 @@ pub trait Allowance {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unlimited;
 
-impl Allowance for Unlimited {
+impl Budget for Unlimited {
     fn check(&mut self, _: usize) -> Result<()> {
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use types::Bytes;
 
-use crate::{Error, Family, KEY_BYTES_MAX, Result};
+use crate::{ColumnFamily, Error, KEY_BYTES_MAX, Result};
 
 /// Keys and values smaller than this are copied before an engine keeps them in memory. They arrive
 /// as slices of network buffers, and retaining a small slice would pin its whole buffer.
@@ -18,9 +18,9 @@ pub(crate) fn owned(bytes: &Bytes) -> Bytes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     /// Sets a key to a value. An empty value is distinct from a missing key.
-    Put(Family, Bytes, Bytes),
+    Put(ColumnFamily, Bytes, Bytes),
     /// Deletes a key, if it exists.
-    Delete(Family, Bytes),
+    Delete(ColumnFamily, Bytes),
 }
 
 /// A list of writes that are applied atomically. If a key is written more than once, the last write
@@ -40,19 +40,19 @@ impl WriteBatch {
     }
 
     /// Creates an empty batch whose keys and values will all have passed through [`owned`] already.
-    pub(crate) fn of_owned() -> WriteBatch {
+    pub(crate) fn new_owned() -> WriteBatch {
         WriteBatch { are_owned: true, ..WriteBatch::default() }
     }
 
     /// Returns a function that makes this batch's keys and values safe to retain in memory.
-    pub(crate) fn owner(&self) -> fn(Bytes) -> Bytes {
+    pub(crate) fn to_owned_fn(&self) -> fn(Bytes) -> Bytes {
         if self.are_owned { |bytes| bytes } else { |bytes| owned(&bytes) }
     }
 
     /// Sets `key` to `value`.
     pub fn put(
         &mut self,
-        family: impl Into<Family>,
+        family: impl Into<ColumnFamily>,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) {
@@ -62,7 +62,7 @@ impl WriteBatch {
     }
 
     /// Deletes `key`.
-    pub fn delete(&mut self, family: impl Into<Family>, key: impl Into<Bytes>) {
+    pub fn delete(&mut self, family: impl Into<ColumnFamily>, key: impl Into<Bytes>) {
         let key = key.into();
         self.bytes += key.len();
         self.ops.push(Op::Delete(family.into(), key));

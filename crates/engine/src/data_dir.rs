@@ -8,8 +8,8 @@
 //! Invariant: `FORMAT` is written last. A directory that has it is fully initialized. A directory
 //! without it holds no acknowledged data and can be initialized again.
 //!
-//! docs/formats.md describes the encoding. Other modules manage the remaining files in the
-//! directory.
+//! docs/internals/formats.md describes the encoding. Other modules manage the remaining files in
+//! the directory.
 
 use std::{
     fmt, io,
@@ -126,7 +126,7 @@ pub enum Role {
 impl Expected {
     /// Describes how `found` differs from the expected identity and how to fix that. Returns `None`
     /// if it matches.
-    fn refuse(&self, found: &Identity) -> Option<String> {
+    fn describe_mismatch(&self, found: &Identity) -> Option<String> {
         match (self.role, found.owner) {
             (Role::Store { .. }, Owner::Store { .. })
             | (Role::Scheduler, Owner::Scheduler { .. }) => {}
@@ -146,14 +146,17 @@ impl Expected {
             && engine != expected
         {
             return Some(format!(
-                "was created with engine {engine}, not {expected}: set storage.engine = \"{engine}\", or choose an empty directory"
+                "was created with engine {engine}, not {expected}: set storage.engine = \
+                 \"{engine}\", or choose an empty directory"
             ));
         }
         if let Some(expected) = self.cluster_id
             && expected != found.cluster_id
         {
             return Some(format!(
-                "belongs to {} of cluster {}, not of cluster {expected}: use the scheduler of cluster {}; if that scheduler has lost its data, `tinykv recover scheduler` rebuilds it from the stores",
+                "belongs to {} of cluster {}, not of cluster {expected}: use the scheduler of \
+                 cluster {}; if that scheduler has lost its data, `tinykv recover scheduler` \
+                 rebuilds it from the stores",
                 found.owner, found.cluster_id, found.cluster_id
             ));
         }
@@ -162,7 +165,9 @@ impl Expected {
         {
             let mode = found.api_mode;
             return Some(format!(
-                "was created with storage.api = \"{mode}\", not \"{expected}\", and a cluster's API mode cannot be changed: set storage.api = \"{mode}\", or choose an empty directory"
+                "was created with storage.api = \"{mode}\", not \"{expected}\", and a cluster's \
+                 API mode cannot be changed: set storage.api = \"{mode}\", or choose an empty \
+                 directory"
             ));
         }
         None
@@ -188,19 +193,19 @@ impl LockedDir {
     /// the directory, if it contains unrelated files. Returns `NewerFormat` or `Corrupt` if
     /// `FORMAT` cannot be decoded, and `Io` on an I/O error.
     pub fn lock(fs: Arc<dyn Fs>, path: &Path) -> Result<LockedDir> {
-        refuse_foreign(&*fs, path)?;
-        fs.create_dir_all(path).map_err(|error| failed("creation", path, error))?;
+        reject_foreign_dir(&*fs, path)?;
+        fs.create_dir_all(path).map_err(|error| io_error("creation", path, error))?;
         let lock_path = path.join(LOCK_FILE);
-        let taken = fs.lock(&lock_path).map_err(|error| failed("lock", &lock_path, error))?;
+        let taken = fs.lock(&lock_path).map_err(|error| io_error("lock", &lock_path, error))?;
         let Some(lock) = taken else {
             return Err(Error::Locked { path: path.to_owned(), holder: holder(&*fs, &lock_path) });
         };
         // The operator or an earlier release may have created the directory.
         fs.make_private(path);
         let format_path = path.join(FORMAT_FILE);
-        let bytes = fs.read(&format_path).map_err(|error| failed("read", &format_path, error))?;
+        let bytes = fs.read(&format_path).map_err(|error| io_error("read", &format_path, error))?;
         let found = bytes.map(|bytes| decode(&bytes, &format_path)).transpose()?;
-        sync_names(&*fs, path, found.is_none()).map_err(|error| failed("sync", path, error))?;
+        sync_dirs(&*fs, path, found.is_none()).map_err(|error| io_error("sync", path, error))?;
         Ok(LockedDir { fs, path: path.to_owned(), lock, found })
     }
 
@@ -244,7 +249,7 @@ impl LockedDir {
         let Some((version, identity)) = self.found else {
             return Err(mismatch("is not a data directory: it has no FORMAT file".into()));
         };
-        if let Some(detail) = expected.refuse(&identity) {
+        if let Some(detail) = expected.describe_mismatch(&identity) {
             return Err(mismatch(detail));
         }
         if version < FORMAT_VERSION {
@@ -257,7 +262,7 @@ impl LockedDir {
 fn write_format(fs: &dyn Fs, dir: &Path, identity: &Identity) -> Result<()> {
     let format_path = dir.join(FORMAT_FILE);
     fs.replace(&format_path, &encode(FORMAT_VERSION, identity))
-        .map_err(|error| failed("write", &format_path, error))
+        .map_err(|error| io_error("write", &format_path, error))
 }
 
 /// Reads the identity of the data directory at `path` without locking or modifying it. Returns
@@ -265,9 +270,9 @@ fn write_format(fs: &dyn Fs, dir: &Path, identity: &Identity) -> Result<()> {
 ///
 /// # Errors
 /// Returns `NewerFormat` or `Corrupt` if `FORMAT` cannot be decoded, and `Io` on an I/O error.
-pub fn look(fs: &dyn Fs, path: &Path) -> Result<Option<Identity>> {
+pub fn read_identity(fs: &dyn Fs, path: &Path) -> Result<Option<Identity>> {
     let format_path = path.join(FORMAT_FILE);
-    let bytes = fs.read(&format_path).map_err(|error| failed("read", &format_path, error))?;
+    let bytes = fs.read(&format_path).map_err(|error| io_error("read", &format_path, error))?;
     let found = bytes.map(|bytes| decode(&bytes, &format_path)).transpose()?;
     Ok(found.map(|(_, identity)| identity))
 }
@@ -297,7 +302,7 @@ impl DataDir {
     /// Returns `Mismatch`, with a remedy in its message, if the identity does not match.
     pub fn check(&self, expected: &Expected) -> Result<()> {
         let mismatch = |detail| Err(Error::Mismatch { path: self.path.clone(), detail });
-        expected.refuse(&self.identity).map_or(Ok(()), mismatch)
+        expected.describe_mismatch(&self.identity).map_or(Ok(()), mismatch)
     }
 
     /// Durably replaces the API mode in `FORMAT`. A scheduler member calls this once the first
@@ -340,7 +345,9 @@ fn decode(bytes: &[u8], path: &Path) -> Result<(u32, Identity)> {
         .ok_or_else(|| corrupt("invalid magic bytes for a FORMAT file".into()))?;
     let (record_version, payload) = match codec::get_record(record) {
         Ok((version, payload, read)) if read == record.len() => (version, payload),
-        Ok((_, _, read)) => return Err(corrupt(format!("{} unexpected trailing bytes", record.len() - read))),
+        Ok((_, _, read)) => {
+            return Err(corrupt(format!("{} unexpected trailing bytes", record.len() - read)));
+        }
         Err(error) => return Err(corrupt(error.to_string())),
     };
     let mut fields = Reader::new(payload);
@@ -376,8 +383,8 @@ fn decode_identity(fields: &mut Reader<'_>) -> Result<Identity, DecodeError> {
 
 /// Rejects a directory that has files but no `FORMAT`, unless an interrupted initialization could
 /// have left those files.
-fn refuse_foreign(fs: &dyn Fs, path: &Path) -> Result<()> {
-    let read_failed = |error| failed("read", path, error);
+fn reject_foreign_dir(fs: &dyn Fs, path: &Path) -> Result<()> {
+    let read_failed = |error| io_error("read", path, error);
     if !fs.exists(path).map_err(read_failed)?
         || fs.exists(&path.join(FORMAT_FILE)).map_err(read_failed)?
     {
@@ -407,10 +414,10 @@ fn is_leftover(name: &str) -> bool {
 /// Fsyncs the directory, and also its ancestors if it is new. This is needed even if this process
 /// created no entries, because an earlier process may have created one and then crashed or failed
 /// to fsync it.
-fn sync_names(fs: &dyn Fs, path: &Path, is_new: bool) -> io::Result<()> {
+fn sync_dirs(fs: &dyn Fs, path: &Path, is_new: bool) -> io::Result<()> {
     fs.sync_dir(path)?;
-    for above in path.ancestors().skip(1).take_while(|_| is_new) {
-        match fs.sync_dir(above) {
+    for ancestor in path.ancestors().skip(1).take_while(|_| is_new) {
+        match fs.sync_dir(ancestor) {
             // This process cannot have created an entry in a directory that it cannot read or
             // write.
             Err(error)
@@ -440,7 +447,7 @@ fn holder(fs: &dyn Fs, lock_path: &Path) -> String {
     }
 }
 
-fn failed(operation: &'static str, path: &Path, error: io::Error) -> Error {
+fn io_error(operation: &'static str, path: &Path, error: io::Error) -> Error {
     Error::Io { operation, path: path.to_owned(), source: Arc::new(error) }
 }
 
@@ -487,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn format_has_its_golden_bytes() {
+    fn format_file_matches_golden_bytes() {
         let store = [
             b"TINYKV\r\n".as_slice(),
             &[0, 0, 0, 24],            // length of version and payload
@@ -512,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_created_is_opened_again() {
+    fn created_directory_can_be_reopened() {
         let (_, fs) = sim();
         let created = create(&fs, STORE).unwrap();
         assert_eq!((created.identity(), created.path()), (&STORE, dir()));
@@ -532,10 +539,10 @@ mod tests {
     }
 
     #[test]
-    fn other_settings_are_refused_with_the_remedy() {
+    fn mismatched_settings_are_rejected_with_remedy() {
         let (_, fs) = sim();
         drop(create(&fs, STORE).unwrap());
-        let refused = |expected| message(open(&fs, &expected));
+        let rejected = |expected| message(open(&fs, &expected));
         let cases = [
             (ANY_SCHEDULER, "belongs to a store, not to a scheduler"),
             (
@@ -548,9 +555,12 @@ mod tests {
                 "belongs to store 4 of cluster 72623859790382856, not of cluster 5",
             ),
         ];
-        for (expected, words) in cases {
-            let refused = refused(expected);
-            assert!(refused.starts_with("/data/store-1 ") && refused.contains(words), "{refused}");
+        for (expected, fragment) in cases {
+            let rejected = rejected(expected);
+            assert!(
+                rejected.starts_with("/data/store-1 ") && rejected.contains(fragment),
+                "{rejected}"
+            );
         }
         let (_, fs) = sim();
         drop(create(&fs, SCHEDULER).unwrap());
@@ -559,11 +569,11 @@ mod tests {
     }
 
     #[test]
-    fn one_process_at_a_time() {
-        let folder = tempfile::tempdir().unwrap();
+    fn directory_lock_is_exclusive() {
+        let temp_dir = tempfile::tempdir().unwrap();
         for (fs, dir) in [
             (Arc::new(SimFs::new()) as Arc<dyn Fs>, dir().to_owned()),
-            (Arc::new(RealFs::new()), folder.path().join("store-1")),
+            (Arc::new(RealFs::new()), temp_dir.path().join("store-1")),
         ] {
             let held = LockedDir::lock(Arc::clone(&fs), &dir).unwrap().create(STORE).unwrap();
             match &LockedDir::lock(Arc::clone(&fs), &dir).unwrap_err() {
@@ -579,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_refused_even_if_the_rest_of_it_is_unknown() {
+    fn newer_format_is_rejected_despite_unknown_fields() {
         let (_, fs) = sim();
         drop(LockedDir::lock(Arc::clone(&fs), dir()).unwrap());
         let format_path = dir().join(FORMAT_FILE);
@@ -590,33 +600,33 @@ mod tests {
             let mut bytes = MAGIC.to_vec();
             codec::put_record(&mut bytes, record_version, &payload);
             fs.replace(&format_path, &bytes).unwrap();
-            let refused = open(&fs, &ANY_STORE).unwrap_err();
+            let rejected = open(&fs, &ANY_STORE).unwrap_err();
             assert!(
-                matches!(refused, Error::NewerFormat { found: 7, known: FORMAT_VERSION, .. }),
-                "{refused}"
+                matches!(rejected, Error::NewerFormat { found: 7, known: FORMAT_VERSION, .. }),
+                "{rejected}"
             );
         }
     }
 
     #[test]
-    fn every_damage_is_noticed_and_none_is_taken_for_a_newer_format() {
-        let whole = encode(1, &STORE);
+    fn corruption_is_never_mistaken_for_newer_format() {
+        let intact = encode(1, &STORE);
         let check = |bytes: &[u8]| match decode(bytes, dir()) {
             Err(Error::Corrupt { .. }) => {}
             other => panic!("{other:?} for {bytes:?}"),
         };
-        (0..whole.len()).for_each(|cut| check(&whole[..cut]));
-        check(&[&whole[..], &[0]].concat());
-        for bit in 0..whole.len() * 8 {
-            let mut damaged = whole.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            check(&damaged);
+        (0..intact.len()).for_each(|cut| check(&intact[..cut]));
+        check(&[&intact[..], &[0]].concat());
+        for bit in 0..intact.len() * 8 {
+            let mut corrupted = intact.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            check(&corrupted);
         }
         check(&encode(0, &STORE));
     }
 
     #[test]
-    fn an_older_format_is_raised_after_the_comparison() {
+    fn older_format_is_upgraded_only_after_validation() {
         let (_, fs) = sim();
         drop(create(&fs, STORE).unwrap());
         let older = encode(1, &STORE);
@@ -629,21 +639,24 @@ mod tests {
     }
 
     #[test]
-    fn folders_of_others_are_not_touched() {
+    fn foreign_directory_is_not_modified() {
         let (sim, fs) = sim();
         fs.create_dir_all(dir()).unwrap();
         fs.open(&dir().join("notes.txt")).unwrap();
         let before = sim.operations();
-        let refused = message(LockedDir::lock(Arc::clone(&fs), dir()));
-        assert!(refused.contains("(found \"notes.txt\"): choose an empty directory"), "{refused}");
+        let rejected = message(LockedDir::lock(Arc::clone(&fs), dir()));
+        assert!(
+            rejected.contains("(found \"notes.txt\"): choose an empty directory"),
+            "{rejected}"
+        );
         assert_eq!(sim.operations(), before);
-        let not_there = LockedDir::lock(fs, Path::new("/empty")).unwrap().open(&ANY_STORE);
-        let not_there = message(not_there);
-        assert_eq!(not_there, "/empty is not a data directory: it has no FORMAT file");
+        let missing = LockedDir::lock(fs, Path::new("/empty")).unwrap().open(&ANY_STORE);
+        let missing = message(missing);
+        assert_eq!(missing, "/empty is not a data directory: it has no FORMAT file");
     }
 
     #[test]
-    fn a_creation_that_a_crash_cuts_short_is_begun_again() {
+    fn interrupted_creation_can_be_retried() {
         let mut rng = Rng::new(5);
         let mut unfinished = 0;
         for operations in 0.. {
@@ -669,7 +682,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_that_fails_in_a_creation_loses_nothing_later() {
+    fn fsync_failure_during_creation_loses_nothing() {
         for failing in 0.. {
             let (sim, fs) = sim();
             sim.fail_sync(failing);
@@ -691,7 +704,7 @@ mod tests {
     }
 
     #[test]
-    fn leftovers_are_known_by_name() {
+    fn leftovers_are_recognized_by_name() {
         for name in ["LOCK", "FORMAT.tmp", "LOG-12", "SNAPSHOT.tmp", "engine", "lost+found"] {
             assert!(is_leftover(name), "{name}");
         }

@@ -2,12 +2,12 @@
 
 use types::{KeyRange, limits::DELETE_RANGE_BATCH_BYTES};
 
-use crate::{Engine, Family, Result, WriteBatch};
+use crate::{ColumnFamily, Engine, Result, WriteBatch};
 
 /// Deletes every key currently in `range`, in batches of bounded size.
 pub(crate) fn by_key<E: Engine + ?Sized>(
     engine: &E,
-    family: Family,
+    family: ColumnFamily,
     range: &KeyRange,
 ) -> Result<()> {
     let mut iter = engine.snapshot()?.iter(family, range)?;

@@ -92,7 +92,8 @@ pub enum Error {
     Interrupted,
     /// The requested engine was not compiled into this binary.
     #[error(
-        "engine {kind} is not part of this build: build with --features {kind}, or choose another engine"
+        "engine {kind} is not part of this build: build with --features {kind}, or choose another \
+         engine"
     )]
     NotBuilt {
         /// The requested engine.

@@ -3,13 +3,13 @@
 use std::ops::{Index, IndexMut};
 
 use crate::{
-    Family,
+    ColumnFamily,
     tree::{Tree, Value},
 };
 
 /// Trees indexed by column family. Cloning copies one pointer per tree.
 #[derive(Clone, Debug)]
-pub(crate) struct Families<V>([Tree<V>; Family::ALL.len()]);
+pub(crate) struct Families<V>([Tree<V>; ColumnFamily::ALL.len()]);
 
 impl<V: Value> Families<V> {
     /// Returns the total size of all keys and values.
@@ -25,20 +25,20 @@ impl<V: Value> Families<V> {
 
 impl<V> Default for Families<V> {
     fn default() -> Families<V> {
-        Families(Family::ALL.map(|_| Tree::default()))
+        Families(ColumnFamily::ALL.map(|_| Tree::default()))
     }
 }
 
-impl<V> Index<Family> for Families<V> {
+impl<V> Index<ColumnFamily> for Families<V> {
     type Output = Tree<V>;
 
-    fn index(&self, family: Family) -> &Tree<V> {
+    fn index(&self, family: ColumnFamily) -> &Tree<V> {
         &self.0[family as usize]
     }
 }
 
-impl<V> IndexMut<Family> for Families<V> {
-    fn index_mut(&mut self, family: Family) -> &mut Tree<V> {
+impl<V> IndexMut<ColumnFamily> for Families<V> {
+    fn index_mut(&mut self, family: ColumnFamily) -> &mut Tree<V> {
         &mut self.0[family as usize]
     }
 }

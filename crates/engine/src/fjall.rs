@@ -30,18 +30,18 @@
 //! Versions dropped by a compaction stay on disk while the published snapshot predates the
 //! compaction, that is, until the next write or flush.
 
-mod growing;
 mod iter;
 mod journal;
 mod manifest;
+mod manifest_repair;
 mod memtables;
-mod merges;
-mod removed;
-mod rewritten;
 mod size;
-mod start;
+mod startup;
 mod syncs;
+mod throttle;
+mod tombstones;
 mod view;
+mod writeback;
 
 use std::{
     fmt, fs, io,
@@ -66,14 +66,14 @@ use types::{Bytes, KeyRange};
 
 use self::{
     iter::FjallIter,
-    merges::{Filters, Merges},
     size::Samples,
-    syncs::Syncs,
+    syncs::JournalSyncer,
+    throttle::{Throttle, ThrottleFilterFactory},
     view::View,
 };
 use crate::{
-    Engine, Error, Family, Iter, KEY_BYTES_MAX, Op, Options, Pairs, Result, Snapshot, Statistics,
-    WriteBatch, error::is_disk_full, load, poison::Poison,
+    ColumnFamily, Engine, Error, Iter, KEY_BYTES_MAX, Op, Options, Pairs, Result, Snapshot,
+    Statistics, WriteBatch, error::is_disk_full, load, poison::Poison,
 };
 
 /// Writes stall above this many sealed memtables. It is below fjall's own limit of four, at which
@@ -82,14 +82,14 @@ const SEALED_MEMTABLES_MAX: usize = 2;
 
 /// Writes stall above this many L0 runs. It is below fjall's own limit of 30, at which fjall blocks
 /// without checking that its threads are alive.
-const RUNS_MAX: usize = 26;
+const L0_RUNS_MAX: usize = 26;
 
 /// The number of L0 runs at which fjall starts a compaction.
-const RUNS_MIN: usize = 4;
+const L0_COMPACTION_TRIGGER: usize = 4;
 
 /// The key used for no-op writes. Rewriting its current value makes a memtable non-empty, so that a
 /// flush produces an SST.
-const REPEATED: &[u8] = &[0];
+const NOOP_KEY: &[u8] = &[0];
 
 /// More journals than this indicate that a column family is pinning them. Otherwise they would have
 /// been deleted, because above 512 MiB of journals fjall flushes the memtables that depend on the
@@ -97,10 +97,10 @@ const REPEATED: &[u8] = &[0];
 const JOURNALS_MAX: usize = if cfg!(test) { 1 } else { 10 };
 
 /// The compaction size estimate is refreshed each time this many bytes have been written.
-const LOOK_BYTES: u64 = 8 << 20;
+const ESTIMATE_INTERVAL_BYTES: u64 = 8 << 20;
 
 /// How often a stalled writer polls the background threads' progress. fjall offers no notification.
-const POLL: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// After this many consecutive polls with no running compaction, a stalled writer assumes that none
 /// is about to start.
@@ -121,7 +121,7 @@ pub struct FjallEngine {
     /// The journal count above which the engine next tries to free journals.
     journals_allowed: AtomicUsize,
     /// The estimated size of the largest pending compaction, as of the last refresh.
-    largest_merge: AtomicU64,
+    largest_compaction: AtomicU64,
     batches: AtomicU64,
     batch_bytes: AtomicU64,
     syncs: AtomicU64,
@@ -132,9 +132,9 @@ pub struct FjallEngine {
 struct Core {
     path: PathBuf,
     database: Database,
-    keyspaces: [Keyspace; Family::ALL.len()],
-    journals: Syncs,
-    merges: Arc<Merges>,
+    keyspaces: [Keyspace; ColumnFamily::ALL.len()],
+    journals: JournalSyncer,
+    throttle: Arc<Throttle>,
     poison: Poison,
     /// The memory limit for all memtables combined.
     memtables_bytes: u64,
@@ -144,7 +144,7 @@ impl Drop for Core {
     /// Cancels compactions that are waiting for disk space. Closing the database joins its threads,
     /// so it would otherwise hang.
     fn drop(&mut self) {
-        self.merges.close();
+        self.throttle.close();
     }
 }
 
@@ -161,7 +161,7 @@ impl FjallEngine {
     /// later records, since none of them was acknowledged as durable. Other corruption is an error,
     /// provided that fjall can distinguish it from a torn write.
     pub fn open(dir: &Path, options: &Options) -> Result<FjallEngine> {
-        start::prepare(dir)?;
+        startup::prepare(dir)?;
         // fjall does not validate everything it reads, and can panic on corrupt files.
         let core = catch_unwind(|| Core::open(dir, options)).unwrap_or_else(|_| {
             Err(Error::Corrupt {
@@ -177,12 +177,12 @@ impl FjallEngine {
             published: ArcSwap::from_pointee(snapshot),
             samples: Samples::default(),
             journals_allowed: AtomicUsize::new(JOURNALS_MAX),
-            largest_merge: AtomicU64::new(0),
+            largest_compaction: AtomicU64::new(0),
             batches: AtomicU64::new(0),
             batch_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
         };
-        engine.look_at_levels();
+        engine.refresh_compaction_estimate();
         Ok(engine)
     }
 
@@ -198,18 +198,18 @@ impl FjallEngine {
 
     /// Blocks until fjall can apply the batch without stalling.
     fn wait_for_background(&self, batch: &WriteBatch) -> Result<()> {
-        let mut touched = [false; Family::ALL.len()];
+        let mut touched = [false; ColumnFamily::ALL.len()];
         for op in batch.ops() {
             let (Op::Put(family, ..) | Op::Delete(family, _)) = op;
             touched[*family as usize] = true;
         }
-        let mut touched = Family::ALL.into_iter().filter(|family| touched[*family as usize]);
+        let mut touched = ColumnFamily::ALL.into_iter().filter(|family| touched[*family as usize]);
         touched.try_for_each(|family| self.core.wait_for_background(family))
     }
 
     /// Seals the memtables of the given column families, which starts a background flush. The
     /// caller must hold `writing`.
-    fn rotate(&self, families: &[Family]) -> Result<()> {
+    fn rotate(&self, families: &[ColumnFamily]) -> Result<()> {
         // An SST is durable as soon as it is installed. To keep batches atomic, every batch with
         // data in the SST must be durable first.
         self.sync()?;
@@ -221,16 +221,16 @@ impl FjallEngine {
 
     /// Flushes a no-op write to each given column family, so that each gets a new SST in the
     /// background. The caller must hold `writing`.
-    fn renew(&self, families: &[Family]) -> Result<()> {
+    fn force_flush(&self, families: &[ColumnFamily]) -> Result<()> {
         let core = &*self.core;
         for &family in families {
             core.wait_for_background(family)?;
             let keyspace = core.keyspace(family);
-            let repeated = match self.published.load().get(family, REPEATED)? {
-                Some(value) => keyspace.insert(REPEATED, value),
-                None => keyspace.remove(REPEATED),
+            let written = match self.published.load().get(family, NOOP_KEY)? {
+                Some(value) => keyspace.insert(NOOP_KEY, value),
+                None => keyspace.remove(NOOP_KEY),
             };
-            repeated.map_err(|error| core.fail("WAL write", error))?;
+            written.map_err(|error| core.fail("WAL write", error))?;
         }
         core.follow_journal()?;
         self.publish();
@@ -239,13 +239,13 @@ impl FjallEngine {
 
     /// Refreshes the estimate of the largest pending compaction. This blocks while fjall installs
     /// SSTs, so [`Engine::headroom`] uses the cached estimate instead.
-    fn look_at_levels(&self) {
+    fn refresh_compaction_estimate(&self) {
         let largest = self.core.keyspaces.iter().map(|keyspace| {
             let version = ::fjall::AbstractTree::current_version(&keyspace.tree);
             let levels: Vec<u64> = version.iter_levels().map(|level| level.size()).collect();
-            crate::merges::largest(&levels)
+            crate::compaction::largest(&levels)
         });
-        self.largest_merge.store(largest.max().unwrap_or(0), Ordering::Relaxed);
+        self.largest_compaction.store(largest.max().unwrap_or(0), Ordering::Relaxed);
     }
 
     /// Forces a flush if too many journals have accumulated, so that fjall can delete them. The
@@ -256,7 +256,7 @@ impl FjallEngine {
             self.journals_allowed.store(JOURNALS_MAX, Ordering::Relaxed);
         } else if self.journals_allowed.load(Ordering::Relaxed) < journals {
             self.journals_allowed.store(journals, Ordering::Relaxed);
-            self.renew(&Family::ALL)?;
+            self.force_flush(&ColumnFamily::ALL)?;
         }
         Ok(())
     }
@@ -269,7 +269,7 @@ impl Engine for FjallEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<()> {
-        let _turn = self.writing();
+        let _guard = self.writing();
         let core = &*self.core;
         core.poison.check()?;
         batch.check()?;
@@ -282,7 +282,7 @@ impl Engine for FjallEngine {
         // `Buffer` hands the data to the OS, so that only a machine crash can lose it.
         let mut out = OwnedWriteBatch::with_capacity(core.database.clone(), batch.len())
             .durability(Some(PersistMode::Buffer));
-        let (bytes, own) = (batch.bytes() as u64, batch.owner());
+        let (bytes, own) = (batch.bytes() as u64, batch.to_owned_fn());
         for op in batch.into_ops() {
             match op {
                 Op::Put(family, key, value) => {
@@ -296,8 +296,8 @@ impl Engine for FjallEngine {
         self.publish();
         self.batches.fetch_add(1, Ordering::Relaxed);
         let before = self.batch_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if before / LOOK_BYTES < (before + bytes) / LOOK_BYTES {
-            self.look_at_levels();
+        if before / ESTIMATE_INTERVAL_BYTES < (before + bytes) / ESTIMATE_INTERVAL_BYTES {
+            self.refresh_compaction_estimate();
         }
         self.free_journals()
     }
@@ -306,14 +306,12 @@ impl Engine for FjallEngine {
         let core = &*self.core;
         core.poison.check()?;
         core.check_background()?;
-        core.journals
-            .sync()
-            .map_err(|error| core.fail("WAL fsync", ::fjall::Error::Io(error)))?;
+        core.journals.sync().map_err(|error| core.fail("WAL fsync", ::fjall::Error::Io(error)))?;
         self.syncs.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    fn load(&self, family: Family, pairs: &mut Pairs<'_>) -> Result<()> {
+    fn load(&self, family: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         if load::write(self, family, pairs, load::TABLE_BYTES_MIN)? {
             return Ok(());
         }
@@ -323,7 +321,7 @@ impl Engine for FjallEngine {
         for (key, value) in pairs {
             tables.write(key, value).map_err(failed)?;
         }
-        let _turn = self.writing();
+        let _guard = self.writing();
         // Ingested SSTs are durable immediately, so earlier writes must be made durable first.
         self.sync()?;
         tables.finish().map_err(failed)?;
@@ -334,42 +332,42 @@ impl Engine for FjallEngine {
     fn flush(&self) -> Result<()> {
         let core = &*self.core;
         core.poison.check()?;
-        let turn = self.writing();
-        self.rotate(&Family::ALL)?;
-        drop(turn);
-        for family in Family::ALL {
+        let guard = self.writing();
+        self.rotate(&ColumnFamily::ALL)?;
+        drop(guard);
+        for family in ColumnFamily::ALL {
             core.wait_until(|| core.keyspace(family).sealed_memtable_count() == 0)?;
         }
         // The published snapshot still pins the flushed memtables, so it has to be replaced.
-        let _turn = self.writing();
-        self.look_at_levels();
+        let _guard = self.writing();
+        self.refresh_compaction_estimate();
         match core.database.journal_count() {
-            1 => self.renew(&[Family::Meta]),
-            _ => self.renew(&Family::ALL),
+            1 => self.force_flush(&[ColumnFamily::Meta]),
+            _ => self.force_flush(&ColumnFamily::ALL),
         }
     }
 
     fn compact(&self) -> Result<()> {
         self.flush()?;
         let core = &*self.core;
-        for family in Family::ALL {
-            crate::merges::check_room(&core.path, core.keyspace(family).disk_space())?;
+        for family in ColumnFamily::ALL {
+            crate::compaction::check_disk_space(&core.path, core.keyspace(family).disk_space())?;
             core.keyspace(family)
                 .major_compact()
                 .map_err(|error| core.fail("compaction", error))?;
         }
         // The published snapshot still pins the compaction's input SSTs, so it has to be replaced.
-        let _turn = self.writing();
+        let _guard = self.writing();
         self.publish();
         Ok(())
     }
 
-    fn approximate_size(&self, family: Family, range: &KeyRange) -> Result<u64> {
+    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         self.core.poison.check()?;
         self.samples.bytes(&self.core, family, range)
     }
 
-    fn middle_key(&self, family: Family, range: &KeyRange) -> Result<Option<Bytes>> {
+    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
         self.core.poison.check()?;
         let snapshot = self.published.load_full();
         self.samples.middle_key(&snapshot, family, range)
@@ -377,7 +375,7 @@ impl Engine for FjallEngine {
 
     fn headroom(&self) -> u64 {
         // The memtables count too, because they will be flushed and then compacted.
-        self.core.database.write_buffer_size() + self.largest_merge.load(Ordering::Relaxed)
+        self.core.database.write_buffer_size() + self.largest_compaction.load(Ordering::Relaxed)
     }
 
     fn statistics(&self) -> Statistics {
@@ -404,7 +402,7 @@ impl fmt::Debug for FjallEngine {
 }
 
 impl Snapshot for FjallSnapshot {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         self.core.poison.check()?;
         if KEY_BYTES_MAX < key.len() {
             return Ok(None); // such a key cannot exist, and fjall would panic on it
@@ -413,14 +411,14 @@ impl Snapshot for FjallSnapshot {
         Ok(found.map(Bytes::from))
     }
 
-    fn iter(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.core.poison.check()?;
         Ok(Box::new(FjallIter::new(self, family, range)))
     }
 
-    fn iter_briefly(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.core.poison.check()?;
-        Ok(Box::new(FjallIter::new(self, family, range).brief()))
+        Ok(Box::new(FjallIter::new(self, family, range).bounded()))
     }
 }
 
@@ -433,16 +431,16 @@ impl fmt::Debug for FjallSnapshot {
 impl Core {
     fn open(dir: &Path, options: &Options) -> Result<Core> {
         let failed = |error| translate("engine open", dir, error);
-        let merges_max = options.worker_threads.max(1);
-        let merges = Merges::new(dir, merges_max);
-        let kept = Arc::clone(&merges);
+        let compactions_max = options.worker_threads.max(1);
+        let throttle = Throttle::new(dir, compactions_max);
+        let kept = Arc::clone(&throttle);
         let filters = move |keyspace: &str| -> Option<Arc<dyn Factory>> {
-            let (merges, keyspace) = (Arc::clone(&kept), keyspace.to_owned());
-            Some(Arc::new(Filters { merges, keyspace }))
+            let (throttle, keyspace) = (Arc::clone(&kept), keyspace.to_owned());
+            Some(Arc::new(ThrottleFilterFactory { throttle, keyspace }))
         };
         let database = Database::builder(dir)
             .cache_size(options.cache_bytes)
-            .worker_threads(1 + merges_max + SPARE_WORKERS)
+            .worker_threads(1 + compactions_max + SPARE_WORKERS)
             .with_compaction_filter_factories(Arc::new(filters))
             .journal_compression(CompressionType::None)
             .open()
@@ -468,22 +466,24 @@ impl Core {
                     CompressionPolicy::disabled()
                 })
         };
-        let mut keyspaces = Vec::with_capacity(Family::ALL.len());
-        for family in Family::ALL {
+        let mut keyspaces = Vec::with_capacity(ColumnFamily::ALL.len());
+        for family in ColumnFamily::ALL {
             keyspaces.push(database.keyspace(family.name(), create).map_err(failed)?);
         }
-        merges.begin(&keyspaces);
-        let keyspaces =
-            keyspaces.try_into().unwrap_or_else(|_| unreachable!("expected one keyspace per column family"));
+        throttle.register_keyspaces(&keyspaces);
+        let keyspaces = keyspaces
+            .try_into()
+            .unwrap_or_else(|_| unreachable!("expected one keyspace per column family"));
         // fjall has synced the contents of the keyspaces, but not their directory entries.
-        start::sync_keyspaces(dir).map_err(|error| failed(::fjall::Error::Io(error)))?;
-        let journals = Syncs::new(dir).map_err(|error| failed(::fjall::Error::Io(error)))?;
+        startup::sync_keyspaces(dir).map_err(|error| failed(::fjall::Error::Io(error)))?;
+        let journals =
+            JournalSyncer::new(dir).map_err(|error| failed(::fjall::Error::Io(error)))?;
         let (path, poison) = (dir.to_owned(), Poison::default());
         let memtables_bytes = options.memtables_bytes;
-        Ok(Core { path, database, keyspaces, journals, merges, poison, memtables_bytes })
+        Ok(Core { path, database, keyspaces, journals, throttle, poison, memtables_bytes })
     }
 
-    fn keyspace(&self, family: Family) -> &Keyspace {
+    fn keyspace(&self, family: ColumnFamily) -> &Keyspace {
         &self.keyspaces[family as usize]
     }
 
@@ -512,7 +512,7 @@ impl Core {
     }
 
     /// Blocks until fjall can apply a write to `family` without stalling.
-    fn wait_for_background(&self, family: Family) -> Result<()> {
+    fn wait_for_background(&self, family: ColumnFamily) -> Result<()> {
         let keyspace = self.keyspace(family);
         let mut idle_polls = 0;
         self.wait_until(|| {
@@ -520,7 +520,7 @@ impl Core {
             // let the writer proceed to the next flush.
             idle_polls = if self.database.active_compactions() == 0 { idle_polls + 1 } else { 0 };
             keyspace.sealed_memtable_count() <= SEALED_MEMTABLES_MAX
-                && (self.runs_are_few(family) || IDLE_POLLS < idle_polls)
+                && (self.can_add_l0_run(family) || IDLE_POLLS < idle_polls)
         })
     }
 
@@ -529,17 +529,17 @@ impl Core {
     ///
     /// The memory limit is ignored while compactions are waiting for disk space, because further
     /// writes may be what frees that space.
-    fn runs_are_few(&self, family: Family) -> bool {
+    fn can_add_l0_run(&self, family: ColumnFamily) -> bool {
         let version = ::fjall::AbstractTree::current_version(&self.keyspace(family).tree);
         let runs = version.l0().run_count();
-        if runs <= RUNS_MIN || RUNS_MAX < runs {
-            return runs <= RUNS_MIN;
+        if runs <= L0_COMPACTION_TRIGGER || L0_RUNS_MAX < runs {
+            return runs <= L0_COMPACTION_TRIGGER;
         }
         let blocks = version.l0().iter().flat_map(|run| run.iter()).map(|table| {
-            let about = &table.metadata;
-            about.file_size / about.data_block_count.max(1)
+            let metadata = &table.metadata;
+            metadata.file_size / metadata.data_block_count.max(1)
         });
-        blocks.sum::<u64>() <= self.memtables_bytes || !self.merges.have_room()
+        blocks.sum::<u64>() <= self.memtables_bytes || !self.throttle.has_space()
     }
 
     /// Returns an error if fjall's background threads have died. Also hands all buffered writes to
@@ -557,7 +557,7 @@ impl Core {
                 clippy::disallowed_methods,
                 reason = "fjall's threads send no notification to wait on"
             )]
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }

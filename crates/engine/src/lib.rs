@@ -32,6 +32,8 @@
 //! Keys are 1 to 65,535 bytes long. Values are arbitrary bytes and may be empty.
 
 mod batch;
+#[cfg(any(feature = "fjall", feature = "rocksdb"))]
+mod compaction;
 #[cfg(feature = "testing")]
 pub mod contract;
 pub mod data_dir;
@@ -42,8 +44,6 @@ mod families;
 pub mod fjall;
 mod load;
 pub mod memory;
-#[cfg(any(feature = "fjall", feature = "rocksdb"))]
-mod merges;
 mod metered;
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 mod middle;
@@ -81,11 +81,11 @@ pub const VERSION_BYTES: usize = 8;
 /// The maximum number of tombstones that a bounded iterator ([`Snapshot::iter_bounded`]) skips in
 /// one move. Skipping this many takes about as long as reading a hundred pairs from SSTs.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
-const REMOVED_MAX: usize = 1024;
+const TOMBSTONES_MAX: usize = 1024;
 
 /// A column family of an engine. Three hold user data and one holds the store's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Family {
+pub enum ColumnFamily {
     /// The data column family [`Cf::Default`].
     Default,
     /// The data column family [`Cf::Lock`].
@@ -97,27 +97,28 @@ pub enum Family {
     Meta,
 }
 
-impl Family {
+impl ColumnFamily {
     /// All column families, in storage order.
-    pub const ALL: [Family; 4] = [Family::Default, Family::Lock, Family::Write, Family::Meta];
+    pub const ALL: [ColumnFamily; 4] =
+        [ColumnFamily::Default, ColumnFamily::Lock, ColumnFamily::Write, ColumnFamily::Meta];
 
     /// Returns the on-disk name of the column family.
     pub fn name(self) -> &'static str {
         match self {
-            Family::Default => Cf::Default.name(),
-            Family::Lock => Cf::Lock.name(),
-            Family::Write => Cf::Write.name(),
-            Family::Meta => "meta",
+            ColumnFamily::Default => Cf::Default.name(),
+            ColumnFamily::Lock => Cf::Lock.name(),
+            ColumnFamily::Write => Cf::Write.name(),
+            ColumnFamily::Meta => "meta",
         }
     }
 }
 
-impl From<Cf> for Family {
-    fn from(cf: Cf) -> Family {
+impl From<Cf> for ColumnFamily {
+    fn from(cf: Cf) -> ColumnFamily {
         match cf {
-            Cf::Default => Family::Default,
-            Cf::Lock => Family::Lock,
-            Cf::Write => Family::Write,
+            Cf::Default => ColumnFamily::Default,
+            Cf::Lock => ColumnFamily::Lock,
+            Cf::Write => ColumnFamily::Write,
         }
     }
 }
@@ -136,7 +137,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
     fn sync(&self) -> Result<()>;
 
     /// Deletes every key in `range` (contract point 6). The deletion is not yet durable on return.
-    fn delete_range(&self, family: Family, range: &KeyRange) -> Result<()> {
+    fn delete_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
         delete_range::by_key(self, family, range)
     }
 
@@ -148,7 +149,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
     ///
     /// # Panics
     /// May panic if the keys are not sorted.
-    fn load(&self, family: Family, pairs: &mut Pairs<'_>) -> Result<()> {
+    fn load(&self, family: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         load::write(self, family, pairs, usize::MAX).map(drop)
     }
 
@@ -162,11 +163,11 @@ pub trait Engine: fmt::Debug + Send + Sync {
 
     /// Returns the approximate size in bytes of the keys and values in `range`. The error is at
     /// most the size of the data still in memory.
-    fn approximate_size(&self, family: Family, range: &KeyRange) -> Result<u64>;
+    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64>;
 
     /// Returns a key that splits `range` into two halves of roughly equal size, or `None` if the
     /// range has fewer than two keys. The result is always greater than the first key in the range.
-    fn middle_key(&self, family: Family, range: &KeyRange) -> Result<Option<Bytes>>;
+    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>>;
 
     /// Returns the free disk space in bytes that the engine needs to flush its memtables and run
     /// its largest pending compaction. Writers must leave this much free. Otherwise compactions
@@ -177,7 +178,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
 
     /// Asks the engine to reclaim the space of obsolete data in the background. Called when the
     /// disk is nearly full.
-    fn make_room(&self) {}
+    fn reclaim_space(&self) {}
 
     /// Returns the engine's counters and current sizes.
     fn statistics(&self) -> Statistics;
@@ -187,12 +188,12 @@ pub trait Engine: fmt::Debug + Send + Sync {
 /// engine closes when its last handle, snapshot and iterator have been dropped.
 pub trait Snapshot: fmt::Debug + Send + Sync {
     /// Returns the value of `key`, if it exists.
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>>;
+    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>>;
 
     /// Hints that `keys` are about to be read, so that a cache can prefetch their rows in parallel.
     /// This does no disk I/O and does not affect any result.
     #[expect(unused_variables, reason = "only implementations with a cache use the arguments")]
-    fn prefetch(&self, family: Family, keys: &[Cow<'_, [u8]>]) {}
+    fn prefetch(&self, family: ColumnFamily, keys: &[Cow<'_, [u8]>]) {}
 
     /// Returns the version and value of the first entry in [`ColumnFamily::Write`] whose key is
     /// `key` plus a suffix of [`VERSION_BYTES`] bytes. The version is that suffix, read as a
@@ -210,29 +211,29 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
     /// to store the two together.
     #[expect(unused_variables, reason = "only implementations with a cache use the version")]
     fn value_of(&self, key: &[u8], version: u64, value_version: u64) -> Result<Option<Bytes>> {
-        self.get(Family::Default, &versioned(key, value_version))
+        self.get(ColumnFamily::Default, &versioned(key, value_version))
     }
 
     /// Returns an iterator over `range`. The iterator is invalid until the first seek.
-    fn iter(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>>;
+    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>>;
 
     /// Like [`iter`](Snapshot::iter), but for latency-sensitive callers. A regular iterator
     /// silently skips tombstones, which is slow if there is a long run of them. If the engine
     /// supports it, this iterator returns [`Error::Interrupted`] instead of skipping a long run.
-    fn iter_briefly(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.iter(family, range)
     }
 
     /// Like [`iter`](Snapshot::iter), but for large one-off scans. If the engine supports it, the
     /// scan does not evict cached data.
-    fn scan(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.iter(family, range)
     }
 
     /// Records that `bytes` of the data read were added to a response. A metered snapshot may
     /// interrupt the read if the response grows too large.
     #[expect(unused_variables, reason = "only metered snapshots use the size")]
-    fn keep(&self, bytes: usize) -> Result<()> {
+    fn add_response_bytes(&self, bytes: usize) -> Result<()> {
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 
 use types::{Bytes, limits};
 
-use crate::{Engine, Family, Result, WriteBatch};
+use crate::{ColumnFamily, Engine, Result, WriteBatch};
 
 /// An iterator over key-value pairs in key order.
 pub type Pairs<'a> = dyn Iterator<Item = (Bytes, Bytes)> + 'a;
@@ -17,12 +17,12 @@ pub(crate) const TABLE_BYTES_MIN: usize = 8 << 20;
 /// exhausted.
 pub(crate) fn write<E: Engine + ?Sized>(
     engine: &E,
-    family: Family,
+    family: ColumnFamily,
     pairs: &mut Pairs<'_>,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<bool> {
     let mut written = 0;
-    while written < most {
+    while written < max_bytes {
         let mut batch = WriteBatch::new();
         while batch.bytes() < limits::WRITE_BATCH_BYTES_MAX {
             let Some((key, value)) = pairs.next() else {

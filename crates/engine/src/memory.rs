@@ -26,7 +26,7 @@ use runtime::Rng;
 use types::{Bytes, KeyRange};
 
 use crate::{
-    Engine, Error, Family, Iter, Op, Result, Snapshot, Statistics, WriteBatch,
+    ColumnFamily, Engine, Error, Iter, Op, Result, Snapshot, Statistics, WriteBatch,
     batch::owned,
     families::Families,
     newest,
@@ -40,7 +40,7 @@ use crate::{
 const DELETE_RANGE_KEYS: usize = 64;
 
 /// The row cache size of engines with a journal. It is small so that tests exercise eviction.
-const ROWS_OF_TESTS: u64 = 64 << 10;
+const TEST_ROW_CACHE_BYTES: u64 = 64 << 10;
 
 /// An in-memory [`Engine`]. Clones share the same data.
 #[derive(Clone)]
@@ -151,7 +151,7 @@ impl MemoryEngine {
     fn restarted(families: Families<Bytes>) -> MemoryEngine {
         let journal = Journal { synced: families.clone(), unsynced: Vec::new() };
         // Enable the row cache so that crash tests exercise it too.
-        MemoryEngine::from_families(families, Some(journal), RowCache::new(ROWS_OF_TESTS))
+        MemoryEngine::from_families(families, Some(journal), RowCache::new(TEST_ROW_CACHE_BYTES))
     }
 
     fn from_families(
@@ -245,7 +245,7 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    fn delete_range(&self, family: Family, range: &KeyRange) -> Result<()> {
+    fn delete_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
         let mut writer = self.shared.writer();
         self.shared.poison.check()?;
         loop {
@@ -279,19 +279,21 @@ impl Engine for MemoryEngine {
         self.flush()
     }
 
-    fn approximate_size(&self, family: Family, range: &KeyRange) -> Result<u64> {
+    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         self.shared.poison.check()?;
         let (start, end) = self.published.load().families[family].span(range);
         Ok(end - start)
     }
 
-    fn middle_key(&self, family: Family, range: &KeyRange) -> Result<Option<Bytes>> {
+    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
         self.shared.poison.check()?;
         let snapshot = self.published.load_full();
         let tree = &snapshot.families[family];
         let Some(first) = tree.first_in(range) else { return Ok(None) };
         let (start, end) = tree.span(range);
-        let middle = tree.at_byte(start + (end - start) / 2).expect("a non-empty range must have a non-zero size");
+        let middle = tree
+            .at_byte(start + (end - start) / 2)
+            .expect("a non-empty range must have a non-zero size");
         // The first pair may make up more than half of the range. It cannot be the middle key, so
         // use the next one.
         let middle =
@@ -312,7 +314,7 @@ impl Engine for MemoryEngine {
 }
 
 impl Snapshot for MemorySnapshot {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         self.shared.check_read()?;
         if let Some(known) = self.shared.rows.get(family, key, self.number) {
             return Ok(known);
@@ -332,12 +334,12 @@ impl Snapshot for MemorySnapshot {
         self.shared.check_read()?;
         let find = || {
             let stored = newest::versioned(key, value_version);
-            Ok(self.families[Family::Default].get(&stored).cloned())
+            Ok(self.families[ColumnFamily::Default].get(&stored).cloned())
         };
         self.shared.rows.value_of_or(key, version, self.number, find)
     }
 
-    fn iter(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.shared.check_read()?;
         let cursor = Cursor::new(&self.families[family], range);
         Ok(Box::new(MemoryIter { cursor, shared: self.shared.clone() }))
@@ -352,7 +354,7 @@ impl fmt::Debug for MemorySnapshot {
 
 impl MemoryIter {
     fn step(&mut self, step: impl FnOnce(&mut Cursor<Bytes>)) -> Result<bool> {
-        self.shared.check_read().inspect_err(|_| self.cursor.leave())?;
+        self.shared.check_read().inspect_err(|_| self.cursor.invalidate())?;
         step(&mut self.cursor);
         Ok(self.valid())
     }
@@ -419,11 +421,11 @@ impl Shared {
         if self.corrupt_read.load(Ordering::Relaxed)
             && self.corrupt_read.swap(false, Ordering::Relaxed)
         {
-            let damage = Error::Corrupt {
+            let corruption = Error::Corrupt {
                 path: PathBuf::from("memory"),
                 detail: "injected corruption".to_owned(),
             };
-            return Err(self.poison.set(damage));
+            return Err(self.poison.set(corruption));
         }
         Ok(())
     }
@@ -456,12 +458,13 @@ mod tests {
 
     fn put(engine: &MemoryEngine, key: &str, value: &str) {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Default, key.to_owned(), value.to_owned());
+        batch.put(ColumnFamily::Default, key.to_owned(), value.to_owned());
         engine.write(batch).unwrap();
     }
 
     fn keys(engine: &MemoryEngine) -> Vec<Bytes> {
-        let mut iter = engine.snapshot().unwrap().iter(Family::Default, &KeyRange::all()).unwrap();
+        let mut iter =
+            engine.snapshot().unwrap().iter(ColumnFamily::Default, &KeyRange::all()).unwrap();
         let mut out = Vec::new();
         let mut more = iter.seek_to_first().unwrap();
         while more {
@@ -472,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_leaves_every_prefix_some_time() {
+    fn crash_can_leave_any_unsynced_prefix() {
         let engine = MemoryEngine::with_journal();
         put(&engine, "a", "1");
         engine.sync().unwrap();
@@ -490,14 +493,14 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_may_cut_a_delete_range_between_its_batches() {
+    fn crash_can_interrupt_delete_range() {
         let engine = MemoryEngine::with_journal();
         let total = DELETE_RANGE_KEYS * 3;
         for i in 0..total {
             put(&engine, &format!("{i:04}"), "1");
         }
         engine.sync().unwrap();
-        engine.delete_range(Family::Default, &KeyRange::all()).unwrap();
+        engine.delete_range(ColumnFamily::Default, &KeyRange::all()).unwrap();
         let mut left: Vec<usize> =
             (0..100).map(|seed| keys(&engine.crash(&mut Rng::new(seed))).len()).collect();
         left.sort_unstable();
@@ -506,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_journal_nothing_is_kept() {
+    fn crash_without_journal_loses_everything() {
         let engine = MemoryEngine::new();
         put(&engine, "a", "1");
         engine.sync().unwrap();

@@ -11,7 +11,7 @@ use std::{
 
 use types::{Bytes, KeyRange};
 
-use crate::{Error, Family, Iter, Result, Snapshot};
+use crate::{ColumnFamily, Error, Iter, Result, Snapshot};
 
 /// The costs of a seek and of a point read, in iterator steps.
 const SEEK: u64 = 8;
@@ -21,18 +21,18 @@ const GET: u64 = 4;
 const STEP_BYTES: u64 = 4 << 10;
 
 /// The memory overhead of each item in a response, which covers its slot in one or two vectors.
-const PLACE_BYTES: usize = 128;
+const ITEM_OVERHEAD_BYTES: usize = 128;
 
 /// Limits the work that a read may do and the size of its response. The unit of work is one
 /// iterator step over a small pair, which takes about a quarter of a microsecond.
 pub struct Meter {
     /// The remaining budget in steps. Only the thread that is running the read updates it.
-    left: AtomicU64,
+    remaining: AtomicU64,
     /// Returns additional budget. `None` if the budget is fixed.
-    more: Option<Box<dyn Fn() -> u64 + Send + Sync>>,
+    refill: Option<Box<dyn Fn() -> u64 + Send + Sync>>,
     /// The size of the response so far.
-    kept: AtomicUsize,
-    has_room: Box<dyn Fn(usize) -> bool + Send + Sync>,
+    response_bytes: AtomicUsize,
+    may_grow: Box<dyn Fn(usize) -> bool + Send + Sync>,
 }
 
 impl Meter {
@@ -42,48 +42,49 @@ impl Meter {
     ///
     /// Whenever the response grows, `may_grow` is called with the new size and returns whether that
     /// size is allowed.
-    pub fn brief(
+    pub fn bounded(
         steps: u64,
-        has_room: impl Fn(usize) -> bool + Send + Sync + 'static,
+        may_grow: impl Fn(usize) -> bool + Send + Sync + 'static,
     ) -> Arc<Meter> {
-        let (left, kept, has_room) =
-            (AtomicU64::new(steps), AtomicUsize::new(0), Box::new(has_room));
-        Arc::new(Meter { left, more: None, kept, has_room })
+        let (remaining, response_bytes, may_grow) =
+            (AtomicU64::new(steps), AtomicUsize::new(0), Box::new(may_grow));
+        Arc::new(Meter { remaining, refill: None, response_bytes, may_grow })
     }
 
     /// Creates a meter for a long read. Whenever the budget runs out, `refill` is called and
     /// returns a new budget in steps. If it returns 0, the read fails with [`Error::Interrupted`].
     /// `may_grow` limits the response size as in [`bounded`](Meter::bounded).
-    pub fn patient(
-        more: impl Fn() -> u64 + Send + Sync + 'static,
-        has_room: impl Fn(usize) -> bool + Send + Sync + 'static,
+    pub fn refillable(
+        refill: impl Fn() -> u64 + Send + Sync + 'static,
+        may_grow: impl Fn(usize) -> bool + Send + Sync + 'static,
     ) -> Arc<Meter> {
-        let (left, kept, has_room) = (AtomicU64::new(0), AtomicUsize::new(0), Box::new(has_room));
-        Arc::new(Meter { left, more: Some(Box::new(more)), kept, has_room })
+        let (remaining, response_bytes, may_grow) =
+            (AtomicU64::new(0), AtomicUsize::new(0), Box::new(may_grow));
+        Arc::new(Meter { remaining, refill: Some(Box::new(refill)), response_bytes, may_grow })
     }
 
     /// Wraps `snapshot` so that its reads are charged to this meter.
-    pub fn over(self: &Arc<Meter>, snapshot: Arc<dyn Snapshot>) -> Arc<dyn Snapshot> {
+    pub fn wrap(self: &Arc<Meter>, snapshot: Arc<dyn Snapshot>) -> Arc<dyn Snapshot> {
         Arc::new(Metered { snapshot, meter: Arc::clone(self) })
     }
 
     fn spend(&self, steps: u64, bytes: usize) -> Result<()> {
         let steps = steps + bytes as u64 / STEP_BYTES;
-        let left = match self.left.load(Ordering::Relaxed).checked_sub(steps) {
-            Some(left) => left,
-            None => match self.more.as_ref().map_or(0, |more| more()) {
+        let remaining = match self.remaining.load(Ordering::Relaxed).checked_sub(steps) {
+            Some(remaining) => remaining,
+            None => match self.refill.as_ref().map_or(0, |refill| refill()) {
                 0 => return Err(Error::Interrupted),
-                more => more,
+                refill => refill,
             },
         };
-        self.left.store(left, Ordering::Relaxed);
+        self.remaining.store(remaining, Ordering::Relaxed);
         Ok(())
     }
 }
 
 impl fmt::Debug for Meter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Meter").field("left", &self.left).finish_non_exhaustive()
+        f.debug_struct("Meter").field("left", &self.remaining).finish_non_exhaustive()
     }
 }
 
@@ -94,7 +95,7 @@ struct Metered {
 }
 
 impl Metered {
-    fn found(&self, value: Option<Bytes>) -> Result<Option<Bytes>> {
+    fn charge_get(&self, value: Option<Bytes>) -> Result<Option<Bytes>> {
         self.meter.spend(GET, value.as_ref().map_or(0, Bytes::len))?;
         Ok(value)
     }
@@ -105,8 +106,8 @@ impl Metered {
 }
 
 impl Snapshot for Metered {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        self.found(self.snapshot.get(family, key)?)
+    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        self.charge_get(self.snapshot.get(family, key)?)
     }
 
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
@@ -116,25 +117,25 @@ impl Snapshot for Metered {
     }
 
     fn value_of(&self, key: &[u8], version: u64, value_version: u64) -> Result<Option<Bytes>> {
-        self.found(self.snapshot.value_of(key, version, value_version)?)
+        self.charge_get(self.snapshot.value_of(key, version, value_version)?)
     }
 
-    fn iter(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(self.iter_over(match self.meter.more {
-            None => self.snapshot.iter_briefly(family, range)?,
+    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        Ok(self.iter_over(match self.meter.refill {
+            None => self.snapshot.iter_bounded(family, range)?,
             Some(_) => self.snapshot.iter(family, range)?,
         }))
     }
 
-    fn scan(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         Ok(self.iter_over(self.snapshot.scan(family, range)?))
     }
 
-    fn keep(&self, bytes: usize) -> Result<()> {
-        let Meter { kept, has_room, .. } = &*self.meter;
-        let all = kept.load(Ordering::Relaxed) + bytes + PLACE_BYTES;
-        kept.store(all, Ordering::Relaxed);
-        if has_room(all) { Ok(()) } else { Err(Error::Interrupted) }
+    fn add_response_bytes(&self, bytes: usize) -> Result<()> {
+        let Meter { response_bytes, may_grow, .. } = &*self.meter;
+        let total = response_bytes.load(Ordering::Relaxed) + bytes + ITEM_OVERHEAD_BYTES;
+        response_bytes.store(total, Ordering::Relaxed);
+        if may_grow(total) { Ok(()) } else { Err(Error::Interrupted) }
     }
 }
 
@@ -145,41 +146,41 @@ struct MeteredIter {
 
 impl MeteredIter {
     /// Charges the meter for an iterator move.
-    fn moved(&self, steps: u64, is_there: bool) -> Result<bool> {
-        self.meter.spend(steps, if is_there { self.iter.value().len() } else { 0 })?;
-        Ok(is_there)
+    fn charge_move(&self, steps: u64, is_valid: bool) -> Result<bool> {
+        self.meter.spend(steps, if is_valid { self.iter.value().len() } else { 0 })?;
+        Ok(is_valid)
     }
 }
 
 impl Iter for MeteredIter {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
-        let is_there = self.iter.seek(key)?;
-        self.moved(SEEK, is_there)
+        let is_valid = self.iter.seek(key)?;
+        self.charge_move(SEEK, is_valid)
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool> {
-        let is_there = self.iter.seek_for_prev(key)?;
-        self.moved(SEEK, is_there)
+        let is_valid = self.iter.seek_for_prev(key)?;
+        self.charge_move(SEEK, is_valid)
     }
 
     fn seek_to_first(&mut self) -> Result<bool> {
-        let is_there = self.iter.seek_to_first()?;
-        self.moved(SEEK, is_there)
+        let is_valid = self.iter.seek_to_first()?;
+        self.charge_move(SEEK, is_valid)
     }
 
     fn seek_to_last(&mut self) -> Result<bool> {
-        let is_there = self.iter.seek_to_last()?;
-        self.moved(SEEK, is_there)
+        let is_valid = self.iter.seek_to_last()?;
+        self.charge_move(SEEK, is_valid)
     }
 
     fn next(&mut self) -> Result<bool> {
-        let is_there = self.iter.next()?;
-        self.moved(1, is_there)
+        let is_valid = self.iter.next()?;
+        self.charge_move(1, is_valid)
     }
 
     fn prev(&mut self) -> Result<bool> {
-        let is_there = self.iter.prev()?;
-        self.moved(1, is_there)
+        let is_valid = self.iter.prev()?;
+        self.charge_move(1, is_valid)
     }
 
     fn valid(&self) -> bool {
@@ -214,15 +215,15 @@ mod tests {
         let mut batch = WriteBatch::new();
         for key in 0..100_u8 {
             let len = if key == 99 { 50 * STEP_BYTES as usize } else { 1 };
-            batch.put(Family::Default, vec![key], vec![0; len]);
+            batch.put(ColumnFamily::Default, vec![key], vec![0; len]);
         }
         engine.write(batch).unwrap();
         engine.snapshot().unwrap()
     }
 
     /// Returns the number of pairs that a scan reads before it finishes or is interrupted.
-    fn found(snapshot: &dyn Snapshot) -> usize {
-        let mut iter = snapshot.iter(Family::Default, &KeyRange::all()).unwrap();
+    fn count_pairs(snapshot: &dyn Snapshot) -> usize {
+        let mut iter = snapshot.iter(ColumnFamily::Default, &KeyRange::all()).unwrap();
         let (mut moved, mut found) = (iter.seek_to_first(), 0);
         loop {
             match moved {
@@ -236,34 +237,34 @@ mod tests {
     }
 
     #[test]
-    fn a_read_ends_when_it_has_done_what_it_may() {
-        let read = |steps| found(&*Meter::brief(steps, |_| true).over(snapshot()));
+    fn read_is_interrupted_when_budget_is_spent() {
+        let read = |steps| count_pairs(&*Meter::bounded(steps, |_| true).wrap(snapshot()));
         assert_eq!([read(0), read(SEEK), read(SEEK + 9)], [0, 1, 10]);
         assert_eq!([read(SEEK + 98), read(SEEK + 148), read(SEEK + 149)], [99, 99, 100]);
-        let metered = Meter::brief(3 * GET, |_| true).over(snapshot());
-        let gets = (0..9).map(|key| metered.get(Family::Default, &[key]));
+        let metered = Meter::bounded(3 * GET, |_| true).wrap(snapshot());
+        let gets = (0..9).map(|key| metered.get(ColumnFamily::Default, &[key]));
         assert_eq!(gets.take_while(Result::is_ok).count(), 3);
     }
 
     #[test]
-    fn an_answer_grows_as_long_as_there_is_room() {
-        let room = 10 * (100 + PLACE_BYTES);
-        let metered = Meter::brief(0, move |bytes| bytes <= room).over(snapshot());
-        assert_eq!((0..99).take_while(|_| metered.keep(100).is_ok()).count(), 10);
-        assert!(matches!(metered.keep(0), Err(Error::Interrupted)));
+    fn response_size_is_limited() {
+        let limit = 10 * (100 + ITEM_OVERHEAD_BYTES);
+        let metered = Meter::bounded(0, move |bytes| bytes <= limit).wrap(snapshot());
+        assert_eq!((0..99).take_while(|_| metered.add_response_bytes(100).is_ok()).count(), 10);
+        assert!(matches!(metered.add_response_bytes(0), Err(Error::Interrupted)));
     }
 
     #[test]
-    fn who_is_asked_may_let_it_go_on() {
-        let asked = Arc::new(AtomicU64::new(0));
-        let counted = Arc::clone(&asked);
-        let more = move || match counted.fetch_add(1, Ordering::Relaxed) {
+    fn refill_extends_the_budget() {
+        let refills = Arc::new(AtomicU64::new(0));
+        let counted = Arc::clone(&refills);
+        let refill = move || match counted.fetch_add(1, Ordering::Relaxed) {
             0..3 => 10,
             _ => 0,
         };
-        let meter = Meter::patient(more, |_| true);
+        let meter = Meter::refillable(refill, |_| true);
         // The step that triggers a refill is not charged to the new budget.
-        assert_eq!(found(&*meter.over(snapshot())), 3 * 11);
-        assert_eq!(asked.load(Ordering::Relaxed), 4);
+        assert_eq!(count_pairs(&*meter.wrap(snapshot())), 3 * 11);
+        assert_eq!(refills.load(Ordering::Relaxed), 4);
     }
 }

@@ -66,14 +66,14 @@ mod tests {
     use types::KeyRange;
 
     use super::*;
-    use crate::{Engine, Family, MemoryEngine, WriteBatch};
+    use crate::{ColumnFamily, Engine, MemoryEngine, WriteBatch};
 
     fn chunk(last: &'static str, bytes: u64) -> Chunk {
         Chunk { last: last.into(), bytes }
     }
 
     #[test]
-    fn the_middle_is_in_the_chunk_that_covers_it() {
+    fn middle_is_in_chunk_containing_midpoint() {
         assert_eq!(middle_of(&[]), "");
         assert_eq!(middle_of(&[chunk("a", 1)]), "a");
         assert_eq!(middle_of(&[chunk("a", 5), chunk("b", 5)]), "b");
@@ -81,16 +81,16 @@ mod tests {
     }
 
     #[test]
-    fn a_guess_settles_on_a_key_that_exists() {
+    fn guess_resolves_to_existing_key() {
         let engine = MemoryEngine::new();
         let settled = |guess: &str| {
             let mut iter =
-                engine.snapshot().unwrap().iter(Family::Default, &KeyRange::all()).unwrap();
+                engine.snapshot().unwrap().iter(ColumnFamily::Default, &KeyRange::all()).unwrap();
             settle(&mut *iter, guess.as_bytes()).unwrap()
         };
         let put = |key: &'static str| {
             let mut batch = WriteBatch::new();
-            batch.put(Family::Default, key, "");
+            batch.put(ColumnFamily::Default, key, "");
             engine.write(batch).unwrap();
         };
         assert_eq!(settled("m"), None);

@@ -3,7 +3,7 @@
 
 use types::{Bytes, KeyRange};
 
-use crate::{Family, Iter, Result, VERSION_BYTES};
+use crate::{ColumnFamily, Iter, Result, VERSION_BYTES};
 
 /// Returns the smallest key that sorts after every version of `key`.
 pub fn past_versions(key: &[u8]) -> Bytes {
@@ -18,20 +18,20 @@ pub fn versioned(key: &[u8], version: u64) -> Bytes {
 /// Implements [`Snapshot::newest`](crate::Snapshot::newest) with an iterator created by `open`.
 pub(crate) fn find(
     key: &[u8],
-    open: impl FnOnce(Family, &KeyRange) -> Result<Box<dyn Iter>>,
+    open: impl FnOnce(ColumnFamily, &KeyRange) -> Result<Box<dyn Iter>>,
 ) -> Result<Option<(u64, Bytes)>> {
     let range = KeyRange::new(key.to_vec(), past_versions(key));
-    let mut versions = open(Family::Write, &range)?;
-    let mut is_there = versions.seek_to_first()?;
-    while is_there {
+    let mut versions = open(ColumnFamily::Write, &range)?;
+    let mut is_valid = versions.seek_to_first()?;
+    while is_valid {
         // Skip longer keys that have `key` as a prefix. They can exist unless the caller uses a
         // prefix-free key encoding.
-        if let Some((before, version)) = versions.key().split_last_chunk::<VERSION_BYTES>()
-            && before == key
+        if let Some((prefix, version)) = versions.key().split_last_chunk::<VERSION_BYTES>()
+            && prefix == key
         {
             return Ok(Some((u64::from_be_bytes(*version), versions.value_bytes())));
         }
-        is_there = versions.next()?;
+        is_valid = versions.next()?;
     }
     Ok(None)
 }

@@ -53,10 +53,9 @@ impl FromStr for Kind {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Kind, String> {
-        Kind::ALL
-            .into_iter()
-            .find(|kind| kind.name() == name)
-            .ok_or_else(|| format!("unknown engine \"{name}\": expected one of memory, fjall, rocksdb"))
+        Kind::ALL.into_iter().find(|kind| kind.name() == name).ok_or_else(|| {
+            format!("unknown engine \"{name}\": expected one of memory, fjall, rocksdb")
+        })
     }
 }
 
@@ -146,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_bytes_come_back() {
+    fn kind_round_trips_through_name_and_byte() {
         for kind in Kind::ALL {
             assert_eq!(kind.name().parse(), Ok(kind));
             assert_eq!(Kind::from_byte(kind.to_byte()), Some(kind));
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn opens_what_is_built_and_says_how_to_get_the_rest() {
+    fn open_succeeds_or_names_missing_feature() {
         let dir = tempfile::tempdir().unwrap();
         let built = [true, cfg!(feature = "fjall"), cfg!(feature = "rocksdb")];
         for (kind, is_built) in Kind::ALL.into_iter().zip(built) {

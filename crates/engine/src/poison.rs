@@ -47,20 +47,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_failure_stays() {
+    fn first_failure_is_retained() {
         let poison = Poison::default();
         assert!(poison.check().is_ok());
-        let damaged = |detail: &str| Error::Corrupt { path: "t".into(), detail: detail.to_owned() };
-        assert!(matches!(poison.set(damaged("one")), Error::Corrupt { .. }));
+        let corrupt = |detail: &str| Error::Corrupt { path: "t".into(), detail: detail.to_owned() };
+        assert!(matches!(poison.set(corrupt("one")), Error::Corrupt { .. }));
         assert!(
-            matches!(poison.set(damaged("two")), Error::Corrupt { detail, .. } if detail == "two")
+            matches!(poison.set(corrupt("two")), Error::Corrupt { detail, .. } if detail == "two")
         );
-        let Err(Error::Poisoned { cause }) = poison.check() else { panic!("expected a Poisoned error") };
+        let Err(Error::Poisoned { cause }) = poison.check() else {
+            panic!("expected a Poisoned error")
+        };
         assert!(matches!(&*cause, Error::Corrupt { detail, .. } if detail == "one"));
     }
 
     #[test]
-    fn a_disk_that_fills_up_in_a_write_is_fatal() {
+    fn disk_full_during_write_is_fatal() {
         let error = Poison::default().set(Error::DiskFull { path: "d".into() });
         assert_eq!(error.class(), ErrorClass::Fatal);
         assert!(error.to_string().contains("no space left"), "{error}");

@@ -14,14 +14,14 @@
 //! A background error poisons the engine. The engine does not wait for RocksDB's automatic error
 //! recovery.
 //!
-//! Compactions leave disk space free for other writers (`room.rs`).
+//! Compactions leave disk space free for other writers (`space_limit.rs`).
 //!
 //! As with fjall, the engine takes one snapshot after each write and gives it to all readers until
 //! the next write. Taking a snapshot per read would contend on the DB mutex.
 
 mod iter;
-mod room;
 mod size;
+mod space_limit;
 
 use std::{
     fmt, fs,
@@ -33,10 +33,10 @@ use std::{
 };
 
 use ::rust_rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily as RocksColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
-    DBCompressionType, DBRecoveryMode, ErrorKind, FlushOptions, IngestExternalFileOptions,
-    LogLevel, Options as RocksOptions, ReadOptions, Snapshot as RocksSnapshot, SstFileWriter,
-    WriteBatch as RocksBatch,
+    BlockBasedOptions, Cache, ColumnFamily as RocksColumnFamily, ColumnFamilyDescriptor,
+    CompactOptions, DB, DBCompressionType, DBRecoveryMode, ErrorKind, FlushOptions,
+    IngestExternalFileOptions, LogLevel, Options as RocksOptions, ReadOptions,
+    Snapshot as RocksSnapshot, SstFileWriter, WriteBatch as RocksBatch,
     event_listener::{
         CompactionJobInfo, DBBackgroundErrorReason, EventListener, FlushJobInfo, MutableStatus,
     },
@@ -45,10 +45,10 @@ use ::rust_rocksdb::{
 use arc_swap::ArcSwap;
 use types::{Bytes, KeyRange};
 
-use self::{iter::RocksIter, room::SpaceLimit};
+use self::{iter::RocksIter, space_limit::SpaceLimit};
 use crate::{
-    Engine, Error, Family, Iter, Op, Options, Pairs, Result, Snapshot, Statistics, WriteBatch,
-    load, merges, poison::Poison, wal,
+    ColumnFamily, Engine, Error, Iter, Op, Options, Pairs, Result, Snapshot, Statistics,
+    WriteBatch, compaction, load, poison::Poison, wal,
 };
 
 /// The limit on the total WAL size. Above it, RocksDB flushes the memtables that depend on the
@@ -199,7 +199,7 @@ impl Engine for RocksEngine {
         Ok(())
     }
 
-    fn load(&self, family: Family, pairs: &mut Pairs<'_>) -> Result<()> {
+    fn load(&self, family: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         if load::write(self, family, pairs, load::TABLE_BYTES_MIN)? {
             return Ok(());
         }
@@ -220,7 +220,7 @@ impl Engine for RocksEngine {
     fn flush(&self) -> Result<()> {
         let core = &*self.core;
         core.poison.check()?;
-        let families = Family::ALL.map(|family| core.family(family));
+        let families = ColumnFamily::ALL.map(|family| core.family(family));
         core.database
             .flush_cfs_opt(&families.each_ref(), &FlushOptions::default())
             .map_err(|error| core.fail("memtable flush", error))
@@ -232,9 +232,9 @@ impl Engine for RocksEngine {
         let mut options = CompactOptions::default();
         // Let automatic compactions run concurrently, so that writes do not stall.
         options.set_exclusive_manual_compaction(false);
-        for family in Family::ALL {
+        for family in ColumnFamily::ALL {
             let bytes = core.int_property(family, properties::LIVE_SST_FILES_SIZE);
-            merges::check_room(&core.path, bytes)?;
+            compaction::check_disk_space(&core.path, bytes)?;
             let (start, end) = (None::<&[u8]>, None::<&[u8]>);
             core.database.compact_range_cf_opt(core.family(family), start, end, &options);
         }
@@ -243,23 +243,23 @@ impl Engine for RocksEngine {
         core.poison.check()
     }
 
-    fn approximate_size(&self, family: Family, range: &KeyRange) -> Result<u64> {
+    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         self.core.poison.check()?;
         size::bytes(&self.core, family, range)
     }
 
-    fn middle_key(&self, family: Family, range: &KeyRange) -> Result<Option<Bytes>> {
+    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
         self.core.poison.check()?;
         size::middle_key(&self.published.load(), family, range)
     }
 
     fn headroom(&self) -> u64 {
         let core = &*self.core;
-        let largest = Family::ALL.map(|family| merges::largest(&core.levels(family)));
+        let largest = ColumnFamily::ALL.map(|family| compaction::largest(&core.levels(family)));
         largest.into_iter().max().unwrap_or(0) + core.sum(properties::SIZE_ALL_MEM_TABLES)
     }
 
-    fn make_room(&self) {
+    fn reclaim_space(&self) {
         self.core.space_limit.update();
     }
 
@@ -303,7 +303,7 @@ impl View {
 }
 
 impl Snapshot for View {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         let ViewInner { options, core, .. } = &*self.0;
         core.poison.check()?;
         let found = core
@@ -313,12 +313,12 @@ impl Snapshot for View {
         Ok(found.as_deref().map(Bytes::copy_from_slice))
     }
 
-    fn iter(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.0.core.poison.check()?;
         Ok(Box::new(RocksIter::new(self, family, range)))
     }
 
-    fn scan(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.0.core.poison.check()?;
         Ok(Box::new(RocksIter::scan(self, family, range)))
     }
@@ -368,7 +368,7 @@ impl Core {
             space_limit: space_limit.clone(),
             poison: poison.clone(),
         });
-        let families = Family::ALL.map(|family| {
+        let families = ColumnFamily::ALL.map(|family| {
             ColumnFamilyDescriptor::new(family.name(), family_options(options, &cache))
         });
         let loading = dir.join(STAGING_DIR);
@@ -390,23 +390,23 @@ impl Core {
         Ok(Core { path: dir.to_owned(), database, tables, cache, space_limit, poison })
     }
 
-    fn family(&self, family: Family) -> &RocksColumnFamily {
+    fn family(&self, family: ColumnFamily) -> &RocksColumnFamily {
         self.database.cf_handle(family.name()).expect("all column families must be open")
     }
 
     /// Returns an integer property of a column family, or 0 if it is unavailable.
-    fn int_property(&self, family: Family, property: &PropName) -> u64 {
+    fn int_property(&self, family: ColumnFamily, property: &PropName) -> u64 {
         let found = self.database.property_int_value_cf(self.family(family), property);
         found.ok().flatten().unwrap_or(0)
     }
 
     /// Returns the sum of an integer property over all column families.
     fn sum(&self, property: &PropName) -> u64 {
-        Family::ALL.into_iter().map(|family| self.int_property(family, property)).sum()
+        ColumnFamily::ALL.into_iter().map(|family| self.int_property(family, property)).sum()
     }
 
     /// Returns the approximate size of each level of a column family.
-    fn levels(&self, family: Family) -> Vec<u64> {
+    fn levels(&self, family: ColumnFamily) -> Vec<u64> {
         let found = self.database.property_value_cf(self.family(family), properties::LEVELSTATS);
         let text = found.ok().flatten().unwrap_or_default();
         // The output has two header lines, then one line per level with the level number, file
@@ -527,7 +527,7 @@ mod tests {
 
     fn flush(engine: &RocksEngine, value: Vec<u8>) {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Default, "k", value);
+        batch.put(ColumnFamily::Default, "k", value);
         engine.write(batch).unwrap();
         engine.flush().unwrap();
     }
@@ -537,7 +537,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let flushed = |engine: &RocksEngine| {
             let (core, name) = (&engine.core, properties::num_files_at_level(0));
-            let found = core.database.property_value_cf(core.family(Family::Default), &name);
+            let found = core.database.property_value_cf(core.family(ColumnFamily::Default), &name);
             found.unwrap().unwrap().parse::<u8>().unwrap()
         };
         let engine = open(dir.path());
@@ -552,7 +552,7 @@ mod tests {
         while flushed(&engine) == 8 {
             std::thread::yield_now();
         }
-        let found = engine.snapshot().unwrap().get(Family::Default, b"k").unwrap().unwrap();
+        let found = engine.snapshot().unwrap().get(ColumnFamily::Default, b"k").unwrap().unwrap();
         assert_eq!(found, vec![7; 1000]);
     }
 
@@ -562,7 +562,7 @@ mod tests {
         let engine = open(dir.path());
         let before = engine.headroom();
         flush(&engine, vec![7; 10 << 20]);
-        assert_eq!(engine.core.levels(Family::Default), [10 << 20, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(engine.core.levels(ColumnFamily::Default), [10 << 20, 0, 0, 0, 0, 0, 0]);
         assert!(before + (9 << 20) < engine.headroom());
     }
 }

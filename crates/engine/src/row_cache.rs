@@ -29,7 +29,7 @@ use std::{
 use types::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{Family, Result, VERSION_BYTES};
+use crate::{ColumnFamily, Result, VERSION_BYTES};
 
 /// The byte budget of one set.
 const SET_BYTES: usize = 8 << 10;
@@ -86,7 +86,7 @@ struct Row {
     /// The length of the referred value at the end of `data`, or `None` if that value is not
     /// cached.
     referred_len: Option<u16>,
-    is_there: bool,
+    exists: bool,
     used: bool,
 }
 
@@ -99,23 +99,28 @@ impl RowCache {
 
     /// Looks up `key` as of snapshot `number`. Returns `None` on a cache miss, and `Some(None)` if
     /// the key is known not to exist.
-    pub(crate) fn get(&self, family: Family, key: &[u8], number: u64) -> Option<Option<Bytes>> {
+    pub(crate) fn get(
+        &self,
+        family: ColumnFamily,
+        key: &[u8],
+        number: u64,
+    ) -> Option<Option<Bytes>> {
         match family {
-            Family::Default | Family::Lock => self.read(family, key, number),
-            Family::Write | Family::Meta => None,
+            ColumnFamily::Default | ColumnFamily::Lock => self.read(family, key, number),
+            ColumnFamily::Write | ColumnFamily::Meta => None,
         }
     }
 
     /// Prefetches the rows of `keys` into the CPU cache. A lookup incurs three dependent cache
     /// misses: the set, the row and the row's data. This performs each stage for all keys before
     /// starting the next, so that the misses overlap.
-    pub(crate) fn prefetch(&self, family: Family, keys: &[Cow<'_, [u8]>]) {
-        let mut places = Vec::with_capacity(keys.len());
-        places.extend(keys.iter().filter_map(|key| self.place(family, key)));
-        places.iter().for_each(|(place, _)| prefetch::<AlignedSet>(place));
+    pub(crate) fn prefetch(&self, family: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
+        let mut slots = Vec::with_capacity(keys.len());
+        slots.extend(keys.iter().filter_map(|key| self.locate(family, key)));
+        slots.iter().for_each(|(slot, _)| prefetch::<AlignedSet>(slot));
         let each_row = |load: fn(&Row)| {
-            for (place, tag) in &places {
-                let set = lock(place);
+            for (slot, tag) in &slots {
+                let set = lock(slot);
                 set.tagged(*tag).take(1).for_each(|i| load(&set.rows[i]));
             }
         };
@@ -124,19 +129,19 @@ impl RowCache {
     }
 
     /// Caches the result of reading `key` from snapshot `number` of the engine.
-    pub(crate) fn fill(&self, family: Family, key: &[u8], number: u64, value: Option<&[u8]>) {
+    pub(crate) fn fill(&self, family: ColumnFamily, key: &[u8], number: u64, value: Option<&[u8]>) {
         match family {
-            Family::Default | Family::Lock => {
-                self.enter(family, key, number, value.map(|value| [&[][..], value]));
+            ColumnFamily::Default | ColumnFamily::Lock => {
+                self.insert(family, key, number, value.map(|value| [&[][..], value]));
             }
-            Family::Write | Family::Meta => {}
+            ColumnFamily::Write | ColumnFamily::Meta => {}
         }
     }
 
     /// Returns the newest version of `key` as of snapshot `number` (see
     /// [`Snapshot::newest`](crate::Snapshot::newest)), or `None` on a cache miss.
     fn newest(&self, key: &[u8], number: u64) -> Option<Option<(u64, Bytes)>> {
-        let found = self.read(Family::Write, key, number)?;
+        let found = self.read(ColumnFamily::Write, key, number)?;
         Some(found.map(|mut value| {
             let version = value.split_to(VERSION_BYTES);
             (version[..].try_into().map_or(0, u64::from_be_bytes), value)
@@ -146,7 +151,12 @@ impl RowCache {
     /// Caches the newest version of `key`, as read from snapshot `number` of the engine.
     fn fill_newest(&self, key: &[u8], number: u64, newest: Option<&(u64, Bytes)>) {
         let version = newest.map_or(0, |(version, _)| *version).to_be_bytes();
-        self.enter(Family::Write, key, number, newest.map(|(_, value)| [&version[..], value]));
+        self.insert(
+            ColumnFamily::Write,
+            key,
+            number,
+            newest.map(|(_, value)| [&version[..], value]),
+        );
     }
 
     /// Returns the newest version of `key` as of snapshot `number`. On a cache miss, calls `find`
@@ -176,8 +186,8 @@ impl RowCache {
         find: impl FnOnce() -> Result<Option<Bytes>>,
     ) -> Result<Option<Bytes>> {
         let version = version.to_be_bytes();
-        if let Some((mut set, tag)) = self.set(Family::Write, key)
-            && let Some(row) = set.row(tag, Family::Write, key, number)
+        if let Some((mut set, tag)) = self.set(ColumnFamily::Write, key)
+            && let Some(row) = set.row(tag, ColumnFamily::Write, key, number)
             && row.value().starts_with(&version)
             && let Some(referred) = row.referred()
         {
@@ -185,23 +195,23 @@ impl RowCache {
         }
         let found = find()?;
         if let Some(referred) = &found
-            && let Some((mut set, tag)) = self.set(Family::Write, key)
-            && let Some(row) = set.row(tag, Family::Write, key, number)
+            && let Some((mut set, tag)) = self.set(ColumnFamily::Write, key)
+            && let Some(row) = set.row(tag, ColumnFamily::Write, key, number)
             && row.value().starts_with(&version)
             && let row @ Some(_) = row.with_referred(referred)
         {
-            set.put(tag, Family::Write, key, row);
+            set.put(tag, ColumnFamily::Write, key, row);
         }
         Ok(found)
     }
 
-    fn read(&self, family: Family, key: &[u8], number: u64) -> Option<Option<Bytes>> {
+    fn read(&self, family: ColumnFamily, key: &[u8], number: u64) -> Option<Option<Bytes>> {
         let (mut set, tag) = self.set(family, key)?;
         let row = set.row(tag, family, key, number)?;
-        Some(row.is_there.then(|| Bytes::copy_from_slice(row.value())))
+        Some(row.exists.then(|| Bytes::copy_from_slice(row.value())))
     }
 
-    fn enter(&self, family: Family, key: &[u8], number: u64, value: Option<[&[u8]; 2]>) {
+    fn insert(&self, family: ColumnFamily, key: &[u8], number: u64, value: Option<[&[u8]; 2]>) {
         let Some((mut set, tag)) = self.set(family, key) else { return };
         if set.written <= number {
             set.put(tag, family, key, Row::new(family, key, number, value));
@@ -210,10 +220,16 @@ impl RowCache {
 
     /// Updates the cache for batch `number`, which set `key` to `value` or deleted it. Must be
     /// called before snapshot `number` is published.
-    pub(crate) fn write(&self, family: Family, key: &[u8], number: u64, value: Option<&[u8]>) {
+    pub(crate) fn write(
+        &self,
+        family: ColumnFamily,
+        key: &[u8],
+        number: u64,
+        value: Option<&[u8]>,
+    ) {
         let (key, version) = match (family, key.split_last_chunk::<VERSION_BYTES>()) {
-            (Family::Write, None) | (Family::Meta, _) => return,
-            (Family::Write, Some((key, version))) => (key, &version[..]),
+            (ColumnFamily::Write, None) | (ColumnFamily::Meta, _) => return,
+            (ColumnFamily::Write, Some((key, version))) => (key, &version[..]),
             _ => (key, &[][..]),
         };
         let Some((mut set, tag)) = self.set(family, key) else { return };
@@ -222,13 +238,13 @@ impl RowCache {
         // are being read.
         let Some(i) = set.find(tag, family, key) else { return };
         let row = &set.rows[i];
-        let newest = row.is_there.then(|| &row.value()[..version.len()]);
-        let renewed = |value| Row::new(family, key, number, value);
+        let newest = row.exists.then(|| &row.value()[..version.len()]);
+        let updated = |value| Row::new(family, key, number, value);
         match (newest.map_or(Ordering::Less, |newest| version.cmp(newest)), value) {
             // The write is to an older version than the cached one.
             (Ordering::Greater, _) => {}
-            (_, Some(value)) => set.put(tag, family, key, renewed(Some([version, value]))),
-            (_, None) if family != Family::Write => set.put(tag, family, key, renewed(None)),
+            (_, Some(value)) => set.put(tag, family, key, updated(Some([version, value]))),
+            (_, None) if family != ColumnFamily::Write => set.put(tag, family, key, updated(None)),
             // The newest version was deleted, and the next one is unknown.
             (Ordering::Equal, None) => set.remove(i),
             // The deleted version did not exist.
@@ -250,20 +266,20 @@ impl RowCache {
         self.sets.iter().map(|set| lock(set).bytes as u64).sum()
     }
 
-    fn set(&self, family: Family, key: &[u8]) -> Option<(MutexGuard<'_, Set>, u16)> {
-        self.place(family, key).map(|(place, tag)| (lock(place), tag))
+    fn set(&self, family: ColumnFamily, key: &[u8]) -> Option<(MutexGuard<'_, Set>, u16)> {
+        self.locate(family, key).map(|(slot, tag)| (lock(slot), tag))
     }
 
     /// Returns the set and the tag for a key, or `None` if the cache is disabled.
-    fn place(&self, family: Family, key: &[u8]) -> Option<(&AlignedSet, u16)> {
+    fn locate(&self, family: ColumnFamily, key: &[u8]) -> Option<(&AlignedSet, u16)> {
         if self.sets.is_empty() {
             return None;
         }
         // The hash does not need to resist collision attacks, because colliding keys only evict
         // each other.
         let hash = xxh3_64_with_seed(key, family as u64);
-        let place = ((u128::from(hash) * self.sets.len() as u128) >> 64) as usize;
-        Some((&self.sets[place], hash as u16))
+        let slot = ((u128::from(hash) * self.sets.len() as u128) >> 64) as usize;
+        Some((&self.sets[slot], hash as u16))
     }
 }
 
@@ -295,13 +311,13 @@ impl Set {
         tags.filter(move |(_, found)| **found == tag).map(|(i, _)| i)
     }
 
-    fn find(&self, tag: u16, family: Family, key: &[u8]) -> Option<usize> {
-        self.tagged(tag).find(|&i| self.rows[i].is_of(family, key))
+    fn find(&self, tag: u16, family: ColumnFamily, key: &[u8]) -> Option<usize> {
+        self.tagged(tag).find(|&i| self.rows[i].matches(family, key))
     }
 
     /// Returns the row for `key` and marks it as used, provided that the row is valid for snapshot
     /// `number`.
-    fn row(&mut self, tag: u16, family: Family, key: &[u8], number: u64) -> Option<&Row> {
+    fn row(&mut self, tag: u16, family: ColumnFamily, key: &[u8], number: u64) -> Option<&Row> {
         let i = self.find(tag, family, key)?;
         let row = &mut self.rows[i];
         if number < row.since {
@@ -313,13 +329,13 @@ impl Set {
 
     /// Replaces the row for `key`, evicting other rows if necessary. If `row` is `None`, only
     /// removes the old row.
-    fn put(&mut self, tag: u16, family: Family, key: &[u8], row: Option<Row>) {
+    fn put(&mut self, tag: u16, family: ColumnFamily, key: &[u8], row: Option<Row>) {
         if let Some(i) = self.find(tag, family, key) {
             self.remove(i);
         }
         let Some(row) = row else { return };
         while self.rows.len() == WAYS || SET_BYTES < self.bytes + row.bytes() {
-            self.push_out();
+            self.evict();
         }
         self.tags[self.rows.len()] = tag;
         self.bytes += row.bytes();
@@ -327,7 +343,7 @@ impl Set {
     }
 
     /// Evicts the next row that has not been used since the CLOCK hand last passed it.
-    fn push_out(&mut self) {
+    fn evict(&mut self) {
         loop {
             self.hand = if self.hand + 1 < self.rows.len() { self.hand + 1 } else { 0 };
             if !std::mem::take(&mut self.rows[self.hand].used) {
@@ -346,11 +362,11 @@ impl Set {
 impl Row {
     /// Creates a row, or returns `None` if it would be too large to cache. `value` has two parts:
     /// the version, which may be empty, and the payload.
-    fn new(family: Family, key: &[u8], since: u64, value: Option<[&[u8]; 2]>) -> Option<Row> {
+    fn new(family: ColumnFamily, key: &[u8], since: u64, value: Option<[&[u8]; 2]>) -> Option<Row> {
         let [version, rest] = value.unwrap_or_default();
         let data = joined([&[family as u8], key, version, rest])?;
-        let (key_len, is_there) = (key.len() as u16, value.is_some());
-        Some(Row { data, since, key_len, referred_len: None, is_there, used: false })
+        let (key_len, exists) = (key.len() as u16, value.is_some());
+        Some(Row { data, since, key_len, referred_len: None, exists, used: false })
     }
 
     /// Returns a copy of the row with the referred value appended, or `None` if it would be too
@@ -378,7 +394,7 @@ impl Row {
         self.referred_len.map_or(0, usize::from)
     }
 
-    fn is_of(&self, family: Family, key: &[u8]) -> bool {
+    fn matches(&self, family: ColumnFamily, key: &[u8]) -> bool {
         self.data[0] == family as u8 && self.key() == key
     }
 
@@ -401,7 +417,7 @@ mod tests {
 
     use super::*;
 
-    const F: Family = Family::Default;
+    const F: ColumnFamily = ColumnFamily::Default;
 
     /// The write history of each key, as pairs of batch number and resulting value.
     type History = BTreeMap<u8, Vec<(u64, Option<Vec<u8>>)>>;
@@ -411,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_holds_from_its_snapshot_on() {
+    fn row_is_valid_from_its_snapshot_onward() {
         let cache = RowCache::new(1 << 20);
         assert_eq!(cache.get(F, b"k", 5), None);
         cache.fill(F, b"k", 5, Some(b"v"));
@@ -419,7 +435,7 @@ mod tests {
         assert_eq!((cache.get(F, b"k", 5), cache.get(F, b"k", 9)), (some("v"), some("v")));
         assert_eq!(cache.get(F, b"gone", 5), Some(None));
         assert_eq!(cache.get(F, b"k", 4), None, "a row must not be visible to older snapshots");
-        assert_eq!(cache.get(Family::Lock, b"k", 5), None);
+        assert_eq!(cache.get(ColumnFamily::Lock, b"k", 5), None);
         cache.write(F, b"k", 10, Some(b"w"));
         assert_eq!((cache.get(F, b"k", 9), cache.get(F, b"k", 10)), (None, some("w")));
         cache.write(F, b"k", 11, None);
@@ -427,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefetch_changes_no_answer() {
+    fn prefetch_does_not_change_results() {
         for (bytes, kept) in [(0, None), (SET_BYTES as u64, some("v"))] {
             let cache = RowCache::new(bytes);
             cache.fill(F, b"k", 1, Some(b"v"));
@@ -437,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_before_a_write_does_not_enter_after_it() {
+    fn stale_fill_after_write_is_ignored() {
         let cache = RowCache::new(1 << 20);
         cache.write(F, b"k", 7, Some(b"new"));
         cache.fill(F, b"k", 6, Some(b"old"));
@@ -447,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_what_is_used_stays() {
+    fn eviction_bounds_memory_and_keeps_hot_rows() {
         let cache = RowCache::new(256 << 10);
         let value = [7; 200];
         for i in 0..20_000_u32 {
@@ -464,11 +480,11 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_version_follows_what_is_written() {
+    fn writes_update_cached_newest_version() {
         let cache = RowCache::new(1 << 20);
         let stored = |version: u64| [b"k", &version.to_be_bytes()[..]].concat();
         let put = |version, number, value| {
-            cache.write(Family::Write, &stored(version), number, Some(value));
+            cache.write(ColumnFamily::Write, &stored(version), number, Some(value));
         };
         put(50, 1, b"not cached");
         assert_eq!(cache.newest(b"k", 1), None);
@@ -477,20 +493,24 @@ mod tests {
         put(60, 3, b"older");
         let newest = Some(Some((40, Bytes::from("b"))));
         assert_eq!((cache.newest(b"k", 1), cache.newest(b"k", 3)), (None, newest.clone()));
-        cache.write(Family::Write, &stored(30), 4, None);
-        cache.write(Family::Write, &stored(50), 5, None);
-        assert_eq!(cache.newest(b"k", 5), newest, "deleting other versions must not affect the newest");
-        cache.write(Family::Write, &stored(40), 6, None);
+        cache.write(ColumnFamily::Write, &stored(30), 4, None);
+        cache.write(ColumnFamily::Write, &stored(50), 5, None);
+        assert_eq!(
+            cache.newest(b"k", 5),
+            newest,
+            "deleting other versions must not affect the newest"
+        );
+        cache.write(ColumnFamily::Write, &stored(40), 6, None);
         assert_eq!(cache.newest(b"k", 6), None, "deleting the newest version must evict the row");
         cache.fill_newest(b"k", 6, None);
-        cache.write(Family::Write, &stored(40), 7, None);
+        cache.write(ColumnFamily::Write, &stored(40), 7, None);
         assert_eq!(cache.newest(b"k", 7), Some(None));
         put(70, 8, b"c");
         assert_eq!(cache.newest(b"k", 8), Some(Some((70, Bytes::from("c")))));
     }
 
     #[test]
-    fn a_value_stays_with_the_version_that_refers_to_it_while_that_is_the_newest() {
+    fn referred_value_is_cached_with_newest_version() {
         let cache = RowCache::new(1 << 20);
         let value_of = |version, number, found: Option<&'static str>| {
             let found = found.map(|found| Ok(Some(Bytes::from(found))));
@@ -506,7 +526,7 @@ mod tests {
         assert_eq!((value_of(60, 1, Some("old")), value_of(60, 1, None)), (some("old"), None));
 
         let stored = [b"k", &40_u64.to_be_bytes()[..]].concat();
-        cache.write(Family::Write, &stored, 2, Some(b"next"));
+        cache.write(ColumnFamily::Write, &stored, 2, Some(b"next"));
         assert_eq!((value_of(50, 1, Some("a")), value_of(50, 2, None)), (some("a"), None));
         assert_eq!(value_of(40, 1, Some("of the past")), some("of the past"));
         assert_eq!((value_of(40, 2, Some("")), value_of(40, 3, None)), (some(""), some("")));
@@ -514,13 +534,17 @@ mod tests {
         cache.fill_newest(b"l", 2, Some(&(1, Bytes::new())));
         let found = cache.value_of_or(b"l", 1, 2, || Ok(Some(large.clone())));
         assert_eq!(found.unwrap(), Some(large));
-        assert_eq!(cache.newest(b"l", 2), Some(Some((1, Bytes::new()))), "the version must stay cached");
+        assert_eq!(
+            cache.newest(b"l", 2),
+            Some(Some((1, Bytes::new()))),
+            "the version must stay cached"
+        );
     }
 
     /// Checks reads at random snapshots, with arbitrarily delayed fills, against the write history
     /// of each key.
     #[test]
-    fn equals_the_history() {
+    fn random_reads_match_write_history() {
         for seed in 0..50 {
             let mut rng = Rng::new(seed);
             let cache = RowCache::new(16 * SET_BYTES as u64);
@@ -542,13 +566,17 @@ mod tests {
                     }
                     3..8 => {
                         let snapshot = number - rng.range(0..=number.min(3));
-                        let truth = at(&history, key, snapshot);
+                        let expected = at(&history, key, snapshot);
                         match cache.get(F, &[key], snapshot) {
                             Some(found) => {
                                 hits += 1;
-                                assert_eq!(found.map(|found| found.to_vec()), truth, "seed {seed}");
+                                assert_eq!(
+                                    found.map(|found| found.to_vec()),
+                                    expected,
+                                    "seed {seed}"
+                                );
                             }
-                            None => pending.push((key, snapshot, truth)),
+                            None => pending.push((key, snapshot, expected)),
                         }
                     }
                     _ => {
@@ -560,7 +588,10 @@ mod tests {
                     }
                 }
             }
-            assert!(100 < hits, "seed {seed}: only {hits} cache hits, too few for a meaningful test");
+            assert!(
+                100 < hits,
+                "seed {seed}: only {hits} cache hits, too few for a meaningful test"
+            );
         }
     }
 }

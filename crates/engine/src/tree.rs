@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn equals_a_btree_map_and_copies_never_change() {
+    fn matches_btree_map_and_clones_are_immutable() {
         for seed in 0..6 {
             let mut rng = Rng::new(seed);
             let (mut tree, mut model) = (Tree::<Bytes>::default(), BTreeMap::new());
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_removed_leaves_no_nodes_behind() {
+    fn removing_all_keys_frees_all_nodes() {
         let mut tree = Tree::<Bytes>::default();
         for i in 0..5_000_u32 {
             tree.insert(&Bytes::copy_from_slice(&i.to_be_bytes()), Bytes::new());

@@ -45,38 +45,38 @@ const CURRENT: &str = "CURRENT";
 
 /// The result of scanning a WAL file.
 #[derive(Debug, PartialEq)]
-enum Contents {
+enum WalState {
     /// All records are valid, except that the last one may be incomplete.
-    Sound,
+    Valid,
     /// Part of the record at this offset never reached the disk.
     Hole(u64),
     /// The record at this offset is corrupt, and valid records follow it.
-    Damaged(u64),
+    Corrupt(u64),
     /// The record at this offset is corrupt, and no valid record follows it.
-    DamagedEnd(u64),
+    CorruptTail(u64),
 }
 
 /// Validates and repairs the database in `dir`, if there is one, so that RocksDB can open it
 /// safely.
 pub(crate) fn prepare(dir: &Path) -> Result<()> {
-    let journals = files(dir, "log").map_err(failed(dir))?;
-    if journals.is_empty() && files(dir, "sst").map_err(failed(dir))?.is_empty() {
+    let wals = files(dir, "log").map_err(io_error(dir))?;
+    if wals.is_empty() && files(dir, "sst").map_err(io_error(dir))?.is_empty() {
         return match fs::remove_file(dir.join(CURRENT)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(dir)(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(dir)(error)),
             _ => Ok(()),
         };
     }
-    let newest = journals.last().cloned();
-    for path in journals {
-        match look(&path).map_err(failed(&path))? {
-            Contents::Sound => {}
-            Contents::Hole(start) => cut(&path, start + 1).map_err(failed(&path))?,
+    let newest = wals.last().cloned();
+    for path in wals {
+        match scan(&path).map_err(io_error(&path))? {
+            WalState::Valid => {}
+            WalState::Hole(start) => truncate(&path, start + 1).map_err(io_error(&path))?,
             // Truncate the record now. The next startup may find a newer WAL, and would then treat
             // the record as corruption in the middle of the log.
-            Contents::DamagedEnd(start) if Some(&path) == newest.as_ref() => {
-                cut(&path, start + 1).map_err(failed(&path))?;
+            WalState::CorruptTail(start) if Some(&path) == newest.as_ref() => {
+                truncate(&path, start + 1).map_err(io_error(&path))?;
             }
-            Contents::Damaged(start) | Contents::DamagedEnd(start) => {
+            WalState::Corrupt(start) | WalState::CorruptTail(start) => {
                 let detail = format!("at offset {start}: WAL record checksum mismatch");
                 return Err(Error::Corrupt { path, detail });
             }
@@ -85,7 +85,7 @@ pub(crate) fn prepare(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> Error {
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
     move |source| Error::Io { operation: "WAL validation", path, source: Arc::new(source) }
 }
@@ -110,31 +110,31 @@ fn files(dir: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
     Ok(files.into_iter().map(|(_, path)| path).collect())
 }
 
-fn cut(path: &Path, len: u64) -> io::Result<()> {
+fn truncate(path: &Path, len: u64) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
     file.set_len(len)?;
     file.sync_all()
 }
 
-fn look(journal: &Path) -> io::Result<Contents> {
-    let mut file = File::open(journal)?;
+fn scan(wal: &Path) -> io::Result<WalState> {
+    let mut file = File::open(wal)?;
     let mut block = Vec::with_capacity(BLOCK);
-    let (mut start, mut damaged) = (0, None);
+    let (mut start, mut corrupt) = (0, None);
     loop {
         block.clear();
         (&mut file).take(BLOCK as u64).read_to_end(&mut block)?;
         let mut at = 0;
         while let Some((record, end)) = read(&block, at) {
-            match (record, damaged) {
-                (Record::Sound, Some(damaged)) => return Ok(Contents::Damaged(damaged)),
-                (Record::Hole, None) => return Ok(Contents::Hole(start + at as u64)),
-                (Record::Damaged, None) => damaged = Some(start + at as u64),
+            match (record, corrupt) {
+                (Record::Valid, Some(corrupt)) => return Ok(WalState::Corrupt(corrupt)),
+                (Record::Hole, None) => return Ok(WalState::Hole(start + at as u64)),
+                (Record::Corrupt, None) => corrupt = Some(start + at as u64),
                 _ => {}
             }
             at = end;
         }
         if block.len() < BLOCK {
-            return Ok(damaged.map_or(Contents::Sound, Contents::DamagedEnd));
+            return Ok(corrupt.map_or(WalState::Valid, WalState::CorruptTail));
         }
         start += BLOCK as u64;
     }
@@ -143,9 +143,9 @@ fn look(journal: &Path) -> io::Result<Contents> {
 /// The state of a physical record, which is the fragment of a batch stored in one block.
 #[derive(Debug, PartialEq)]
 enum Record {
-    Sound,
+    Valid,
     Hole,
-    Damaged,
+    Corrupt,
 }
 
 /// Checks the record at offset `at` of a block, and returns its state and the offset of the next
@@ -156,13 +156,13 @@ fn read(block: &[u8], at: usize) -> Option<(Record, usize)> {
     let length = usize::from(u16::from_le_bytes([header[4], header[5]]));
     let end = at + HEADER + length;
     match block.get(at + HEADER - 1..end) {
-        Some(checked) if crc32c::crc32c(checked) == unmasked(masked) => Some((Record::Sound, end)),
+        Some(checked) if crc32c::crc32c(checked) == unmasked(masked) => Some((Record::Valid, end)),
         Some(_) if has_hole(block, at, end) => Some((Record::Hole, end)),
-        Some(_) => Some((Record::Damaged, end)),
+        Some(_) => Some((Record::Corrupt, end)),
         None if block.len() < BLOCK => None,
         // The record would overrun the block, so its length field is corrupt or partly unwritten.
         None if has_hole(block, at, at + HEADER) => Some((Record::Hole, BLOCK)),
-        None => Some((Record::Damaged, BLOCK)),
+        None => Some((Record::Corrupt, BLOCK)),
     }
 }
 
@@ -193,20 +193,20 @@ mod tests {
 
     /// Encodes a WAL in RocksDB's format with batches of the given sizes. Returns the WAL and the
     /// offset of each batch.
-    fn journal(batches: &[usize]) -> (Vec<u8>, Vec<usize>) {
+    fn wal(batches: &[usize]) -> (Vec<u8>, Vec<usize>) {
         let (mut out, mut starts) = (Vec::new(), Vec::new());
         for (number, &bytes) in (1..).zip(batches) {
             let (mut left, mut is_first) = (bytes, true);
             while is_first || 0 < left {
-                let room = BLOCK - out.len() % BLOCK;
-                if room < HEADER {
-                    out.resize(out.len() + room, 0);
+                let available = BLOCK - out.len() % BLOCK;
+                if available < HEADER {
+                    out.resize(out.len() + available, 0);
                     continue;
                 }
                 if is_first {
                     starts.push(out.len());
                 }
-                let part = left.min(room - HEADER);
+                let part = left.min(available - HEADER);
                 left -= part;
                 let kind = match (is_first, left == 0) {
                     (true, true) => 1,
@@ -226,30 +226,30 @@ mod tests {
         (out, starts)
     }
 
-    fn look_at(bytes: &[u8]) -> Contents {
+    fn scan_bytes(bytes: &[u8]) -> WalState {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("000004.log");
         fs::write(&path, bytes).unwrap();
-        look(&path).unwrap()
+        scan(&path).unwrap()
     }
 
     const BATCHES: [usize; 5] = [100, 50_000, 32_000, 3, 100_000];
 
     #[test]
-    fn a_journal_is_sound_wherever_it_ends() {
-        let (bytes, _) = journal(&BATCHES);
+    fn wal_truncated_at_any_offset_is_valid() {
+        let (bytes, _) = wal(&BATCHES);
         for end in (0..bytes.len()).step_by(97).chain([bytes.len()]) {
-            assert_eq!(look_at(&bytes[..end]), Contents::Sound, "{end}");
+            assert_eq!(scan_bytes(&bytes[..end]), WalState::Valid, "{end}");
         }
     }
 
     #[test]
-    fn a_journal_ends_where_a_page_is_missing() {
-        let (bytes, starts) = journal(&BATCHES);
+    fn zeroed_page_is_detected_as_hole() {
+        let (bytes, starts) = wal(&BATCHES);
         for page in 0..bytes.len() / 4096 {
             let mut holed = bytes.clone();
             holed[page * 4096..][..4096].fill(0);
-            let Contents::Hole(start) = look_at(&holed) else { panic!("page {page}") };
+            let WalState::Hole(start) = scan_bytes(&holed) else { panic!("page {page}") };
             assert!(start as usize <= page * 4096 + 4095, "page {page}: {start}");
             // Complete batches before the zeroed page must be kept.
             let torn = starts.iter().rfind(|begin| **begin <= page * 4096).unwrap();
@@ -258,20 +258,20 @@ mod tests {
     }
 
     #[test]
-    fn a_journal_ends_where_the_disk_has_an_older_page() {
-        let (bytes, starts) = journal(&BATCHES);
+    fn stale_page_is_detected_as_hole() {
+        let (bytes, starts) = wal(&BATCHES);
         // Simulate a page that was last written back before this batch was appended, while later
         // pages are up to date.
         for start in &starts[1..4] {
             let mut holed = bytes.clone();
             holed[*start..start.next_multiple_of(4096)].fill(0);
-            assert_eq!(look_at(&holed), Contents::Hole(*start as u64));
+            assert_eq!(scan_bytes(&holed), WalState::Hole(*start as u64));
         }
     }
 
     #[test]
-    fn a_cut_leaves_the_beginning_of_a_record() {
-        let (mut bytes, starts) = journal(&BATCHES);
+    fn truncation_keeps_first_byte_of_torn_record() {
+        let (mut bytes, starts) = wal(&BATCHES);
         let end = starts[3];
         bytes[end..].fill(0);
         let dir = tempfile::tempdir().unwrap();
@@ -285,49 +285,49 @@ mod tests {
     }
 
     #[test]
-    fn other_damage_is_refused_unless_it_is_at_the_very_end() {
-        let (bytes, starts) = journal(&BATCHES);
+    fn corruption_is_rejected_except_at_tail() {
+        let (bytes, starts) = wal(&BATCHES);
         // The offset of the last record of the final batch, which spans several blocks.
         let last = bytes.len() / BLOCK * BLOCK;
-        let is_refused = |batch: usize| Contents::Damaged(starts[batch] as u64);
+        let corrupt_at = |batch: usize| WalState::Corrupt(starts[batch] as u64);
         for (at, expected) in [
-            (starts[0] + 50, is_refused(0)),
-            (starts[1] + 100, is_refused(1)),
+            (starts[0] + 50, corrupt_at(0)),
+            (starts[1] + 100, corrupt_at(1)),
             // Corrupt a length field, then a type field.
-            (starts[1] + 5, is_refused(1)),
-            (starts[3] + 6, is_refused(3)),
-            (bytes.len() - 10, Contents::DamagedEnd(last as u64)),
+            (starts[1] + 5, corrupt_at(1)),
+            (starts[3] + 6, corrupt_at(3)),
+            (bytes.len() - 10, WalState::CorruptTail(last as u64)),
         ] {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 1;
-            assert_eq!(look_at(&damaged), expected, "{at}");
+            let mut corrupt = bytes.clone();
+            corrupt[at] ^= 1;
+            assert_eq!(scan_bytes(&corrupt), expected, "{at}");
         }
 
         let dir = tempfile::tempdir().unwrap();
         let (older, newer) = (dir.path().join("999999.log"), dir.path().join("1000000.log"));
-        let mut damaged = bytes.clone();
-        damaged[bytes.len() - 10] ^= 1;
-        fs::write(&older, &damaged).unwrap();
+        let mut corrupt = bytes.clone();
+        corrupt[bytes.len() - 10] ^= 1;
+        fs::write(&older, &corrupt).unwrap();
         prepare(dir.path()).unwrap();
         assert_eq!(fs::metadata(&older).unwrap().len(), last as u64 + 1);
         fs::write(&newer, &bytes).unwrap();
         prepare(dir.path()).unwrap();
-        fs::write(&older, &damaged).unwrap();
+        fs::write(&older, &corrupt).unwrap();
         assert!(matches!(prepare(dir.path()), Err(Error::Corrupt { path, .. }) if path == older));
     }
 
     #[test]
-    fn a_creation_without_a_journal_is_begun_again() {
+    fn creation_interrupted_before_first_wal_is_restarted() {
         let dir = tempfile::tempdir().unwrap();
         let current = dir.path().join(CURRENT);
         prepare(&dir.path().join("missing")).unwrap();
-        for (file, is_begun_again) in
+        for (file, is_restarted) in
             [("MANIFEST-000001", true), ("000007.sst", false), ("000004.log", false)]
         {
             fs::write(&current, "").unwrap();
             fs::write(dir.path().join(file), "").unwrap();
             prepare(dir.path()).unwrap();
-            assert_eq!(current.exists(), !is_begun_again, "{file}");
+            assert_eq!(current.exists(), !is_restarted, "{file}");
         }
     }
 }

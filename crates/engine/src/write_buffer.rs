@@ -14,10 +14,10 @@
 //!
 //! When writes stop, everything is flushed to SSTs to release the memory.
 
-mod below;
+mod backing;
 mod change;
-mod known;
 mod layer;
+mod lock_iter;
 mod window;
 
 use std::{
@@ -40,12 +40,12 @@ use runtime::{
 use types::{Bytes, KeyRange, limits};
 
 use self::{
-    below::{Below, Shortlived},
-    change::{Change, SHORTLIVED},
+    backing::{BackingSnapshot, LockKeys},
+    change::{Change, LOCK_CF},
     layer::Layer,
 };
 use crate::{
-    Engine, Error, Family, Iter, Op, Options, Pairs, Result, Snapshot, Stalls, Statistics,
+    ColumnFamily, Engine, Error, Iter, Op, Options, Pairs, Result, Snapshot, Stalls, Statistics,
     WriteBatch,
     batch::owned,
     families::Families,
@@ -59,22 +59,22 @@ use crate::{
 const CHANGE_OVERHEAD: usize = 128;
 
 /// The buffer is flushed to SSTs after this long without a write.
-const QUIET: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 5_000 });
+const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 5_000 });
 
 /// An idle flush only happens if at least this many bytes were written since the last flush.
-const QUIET_BYTES_MIN: usize = 1 << 20;
+const IDLE_FLUSH_BYTES_MIN: usize = 1 << 20;
 
 /// How long to wait for readers to release a drained layer, in milliseconds. Most reads finish
 /// within this time.
-const READERS_GONE_AFTER: u32 = 50;
+const READER_WAIT_MS: u32 = 50;
 
 /// After a snapshot is requested, this many writes publish a new snapshot eagerly. Later writes
 /// leave publishing to the next reader, because an unshared tree can be updated in place.
-const WRITES_SHOWN: u32 = 64;
+const EAGER_PUBLISH_WRITES: u32 = 64;
 
 /// A batch with more operations than this first publishes all earlier writes, so that readers do
 /// not block while it is applied.
-const CHANGES_MANY: usize = 1_000;
+const LARGE_BATCH_OPS: usize = 1_000;
 
 /// A batch larger than both this and the buffer's capacity is drained before the write returns.
 /// Draining holds three copies of it in memory, which leaves a small store no memory for another
@@ -96,15 +96,15 @@ struct Core {
     rows: Arc<RowCache>,
     writer: Mutex<Writer>,
     /// Notified when there is data to drain, when capacity becomes available and on shutdown.
-    bell: Condvar,
+    condvar: Condvar,
     /// The lock keys in the backing engine. The mutex also serializes drains and reloads of the
     /// backing snapshot.
-    shortlived: Mutex<Shortlived>,
+    lock_keys: Mutex<LockKeys>,
     published: ArcSwap<View>,
     /// The sequence number of the last batch.
     written: AtomicU64,
     /// The number of upcoming writes that will publish a snapshot eagerly.
-    shown: AtomicU32,
+    eager_publishes: AtomicU32,
     batches: AtomicU64,
     batch_bytes: AtomicU64,
 }
@@ -115,7 +115,7 @@ struct Writer {
     /// The changes of the layer that is currently being drained, if any.
     drained: Option<Families<Change>>,
     /// Incremented whenever a drain or bulk load changes the data beneath the newest layer.
-    layers: u64,
+    generation: u64,
     /// The size of all writes to the newest layer. Overwritten values count too, because they are
     /// replayed after a crash.
     bytes: usize,
@@ -128,7 +128,7 @@ struct Writer {
 
 impl Writer {
     /// Returns the size of the keys and values not yet written to the backing engine.
-    fn waiting(&self) -> u64 {
+    fn buffered_bytes(&self) -> u64 {
         self.newest.changes.bytes() + self.drained.as_ref().map_or(0, Families::bytes)
     }
 }
@@ -147,15 +147,15 @@ impl WriteBuffer {
         dir: &Path,
         options: &Options,
     ) -> Result<WriteBuffer> {
-        let below = Below::of(&*engine)?;
-        let shortlived = Mutex::new(below.shortlived());
-        let newest = Layer { changes: Families::default(), below };
+        let backing = BackingSnapshot::of(&*engine)?;
+        let lock_keys = Mutex::new(backing.lock_keys());
+        let newest = Layer { changes: Families::default(), base: backing };
         let rows = Arc::new(RowCache::new(options.row_cache_bytes));
         let view = View { layer: newest.clone(), number: 0, rows: rows.clone() };
         let writer = Writer {
             newest,
             drained: None,
-            layers: 0,
+            generation: 0,
             bytes: 0,
             unflushed: 0,
             number: 0,
@@ -168,11 +168,11 @@ impl WriteBuffer {
             limit: usize::try_from(options.write_buffer_bytes).unwrap_or(usize::MAX),
             rows,
             writer: Mutex::new(writer),
-            bell: Condvar::new(),
-            shortlived,
+            condvar: Condvar::new(),
+            lock_keys,
             published: ArcSwap::from_pointee(view),
             written: AtomicU64::new(0),
-            shown: AtomicU32::new(0),
+            eager_publishes: AtomicU32::new(0),
             batches: AtomicU64::new(0),
             batch_bytes: AtomicU64::new(0),
         });
@@ -193,7 +193,7 @@ impl Drop for WriteBuffer {
     /// Stops the drain thread and drains the remaining writes to the backing engine.
     fn drop(&mut self) {
         self.core.writer().is_closed = true;
-        self.core.bell.notify_all();
+        self.core.condvar.notify_all();
         if let Some(drainer) = self.drainer.take() {
             drop(drainer.join());
         }
@@ -207,8 +207,8 @@ impl Core {
         self.writer.lock().expect("writer lock poisoned")
     }
 
-    fn shortlived(&self) -> MutexGuard<'_, Shortlived> {
-        self.shortlived.lock().expect("drain lock poisoned")
+    fn lock_keys(&self) -> MutexGuard<'_, LockKeys> {
+        self.lock_keys.lock().expect("drain lock poisoned")
     }
 
     /// Runs the drain thread. It drains the buffer when it reaches the limit, and flushes
@@ -221,17 +221,17 @@ impl Core {
                 drop(writer);
                 self.free(self.drain()?);
                 writer = self.writer();
-            } else if writer.unflushed < QUIET_BYTES_MIN {
-                writer = self.bell.wait(writer).expect("writer lock poisoned");
+            } else if writer.unflushed < IDLE_FLUSH_BYTES_MIN {
+                writer = self.condvar.wait(writer).expect("writer lock poisoned");
             } else {
                 let number = writer.number;
                 // The condvar is shared with other events, so keep waiting until a write or
                 // shutdown.
-                let is_calm = |writer: &mut Writer| writer.number == number && !writer.is_closed;
-                let waited = self.bell.wait_timeout_while(writer, QUIET, is_calm);
-                let (back, waited) = waited.expect("writer lock poisoned");
-                writer = back;
-                if waited.timed_out() && self.has_room_for_tables(&writer) {
+                let is_idle = |writer: &mut Writer| writer.number == number && !writer.is_closed;
+                let waited = self.condvar.wait_timeout_while(writer, IDLE_FLUSH_DELAY, is_idle);
+                let (guard, waited) = waited.expect("writer lock poisoned");
+                writer = guard;
+                if waited.timed_out() && self.has_space_to_flush(&writer) {
                     drop(writer);
                     self.flush()?;
                     writer = self.writer();
@@ -253,12 +253,13 @@ impl Core {
     /// not matter.
     fn free(&self, drained: Families<Change>) {
         let mut writer = self.writer();
-        for _ in 0..READERS_GONE_AFTER {
+        for _ in 0..READER_WAIT_MS {
             if !drained.are_shared() {
                 break;
             }
             // Use the condvar as a 1 ms sleep that releases the lock, and ignore notifications.
-            let waited = self.bell.wait_timeout_while(writer, Duration::from_millis(1), |_| true);
+            let waited =
+                self.condvar.wait_timeout_while(writer, Duration::from_millis(1), |_| true);
             writer = waited.expect("writer lock poisoned").0;
         }
         drop(writer);
@@ -266,7 +267,7 @@ impl Core {
 
     /// Writes all earlier changes to the backing engine and returns the drained changes.
     fn drain(&self) -> Result<Families<Change>> {
-        let mut shortlived = self.shortlived();
+        let mut lock_keys = self.lock_keys();
         self.check()?;
         let changes = {
             let mut writer = self.writer();
@@ -275,25 +276,25 @@ impl Core {
             }
             let writer = &mut *writer;
             let changes = std::mem::take(&mut writer.newest.changes);
-            let below = Layer { changes: changes.clone(), below: writer.newest.below.clone() };
-            writer.newest.below = Arc::new(below);
+            let draining = Layer { changes: changes.clone(), base: writer.newest.base.clone() };
+            writer.newest.base = Arc::new(draining);
             writer.drained = Some(changes.clone());
-            writer.layers += 1;
+            writer.generation += 1;
             writer.bytes = 0;
             changes
         };
-        self.bell.notify_all();
+        self.condvar.notify_all();
         let done = self.engine.write(batch_of(&changes)).and_then(|()| self.engine.snapshot());
-        *shortlived = shortlived.after(&changes[SHORTLIVED]);
+        *lock_keys = lock_keys.after(&changes[LOCK_CF]);
         let mut writer = self.writer();
         let done = done.map(|snapshot| {
-            writer.newest.below = Below::new(snapshot, shortlived.clone());
+            writer.newest.base = BackingSnapshot::new(snapshot, lock_keys.clone());
             writer.drained = None;
             // Republish, because the previous snapshot would pin the old layers.
             self.publish(&writer);
         });
         drop(writer);
-        self.bell.notify_all();
+        self.condvar.notify_all();
         done.map(|()| changes)
     }
 
@@ -310,31 +311,31 @@ impl Core {
 
     /// Returns true if the disk has enough space to write all in-memory data to the WAL and then to
     /// SSTs. Running out of space during a flush would poison the engine.
-    fn has_room_for_tables(&self, writer: &Writer) -> bool {
+    fn has_space_to_flush(&self, writer: &Writer) -> bool {
         let (capacity, available) = disk_space(&self.dir);
-        let needed = 2 * writer.waiting() + self.engine.statistics().memory_bytes;
+        let needed = 2 * writer.buffered_bytes() + self.engine.statistics().memory_bytes;
         capacity == 0 || needed + limits::DISK_LAST_RESERVE_BYTES / 2 <= available
     }
 
     /// Returns true if the buffer is at capacity. The capacity is twice the limit, and a layer
     /// being drained counts as half of it.
-    fn has_no_room(&self, writer: &Writer) -> bool {
-        let most = if writer.drained.is_some() { self.limit } else { 2 * self.limit };
-        most <= writer.bytes
+    fn is_full(&self, writer: &Writer) -> bool {
+        let capacity = if writer.drained.is_some() { self.limit } else { 2 * self.limit };
+        capacity <= writer.bytes
     }
 
     /// Blocks until the buffer can take another write and returns the writer lock. A wait is
     /// recorded as a write stall.
-    fn writer_with_room(&self) -> Result<MutexGuard<'_, Writer>> {
+    fn wait_for_capacity(&self) -> Result<MutexGuard<'_, Writer>> {
         let mut writer = self.writer();
-        if !self.has_no_room(&writer) {
+        if !self.is_full(&writer) {
             return Ok(writer);
         }
         let clock = RealClock::new();
         let began = clock.monotonic();
         writer.stalls.count += 1;
-        while self.has_no_room(&writer) {
-            writer = self.bell.wait(writer).expect("writer lock poisoned");
+        while self.is_full(&writer) {
+            writer = self.condvar.wait(writer).expect("writer lock poisoned");
             self.check()?;
         }
         let waited = clock.monotonic().saturating_sub(began);
@@ -350,22 +351,22 @@ impl Core {
             return Ok(());
         }
         let (count, bytes) = (batch.len(), batch.bytes());
-        let (layers, mut are_below) = self.look_below(&batch)?;
-        let mut writer = self.writer_with_room()?;
-        if CHANGES_MANY < count {
+        let (generation, mut in_base_flags) = self.find_locks_in_base(&batch)?;
+        let mut writer = self.wait_for_capacity()?;
+        if LARGE_BATCH_OPS < count {
             self.publish(&writer);
         }
         writer.number += 1;
-        let taken = bytes + count * CHANGE_OVERHEAD;
-        writer.bytes += taken;
-        let was_little = writer.unflushed < QUIET_BYTES_MIN;
-        writer.unflushed += taken;
-        let is_worth_it = was_little && QUIET_BYTES_MIN <= writer.unflushed;
+        let charged = bytes + count * CHANGE_OVERHEAD;
+        writer.bytes += charged;
+        let was_under_min = writer.unflushed < IDLE_FLUSH_BYTES_MIN;
+        writer.unflushed += charged;
+        let reached_idle_min = was_under_min && IDLE_FLUSH_BYTES_MIN <= writer.unflushed;
         let number = writer.number;
-        if writer.layers != layers {
-            are_below.clear(); // the base changed since the lookup
+        if writer.generation != generation {
+            in_base_flags.clear(); // the base changed since the lookup
         }
-        let mut are_below = are_below.into_iter();
+        let mut in_base_flags = in_base_flags.into_iter();
         for op in batch.into_ops() {
             let (family, key, value) = match op {
                 Op::Put(family, key, value) => (family, key, Some(value)),
@@ -373,28 +374,28 @@ impl Core {
             };
             let value = value.as_ref().map(owned);
             let changes = &mut writer.newest.changes[family];
-            if family == SHORTLIVED {
-                let is_below = value.is_none() || are_below.next().unwrap_or(true);
-                change::write_shortlived(changes, &key, value, is_below);
+            if family == LOCK_CF {
+                let in_base = value.is_none() || in_base_flags.next().unwrap_or(true);
+                change::write_lock(changes, &key, value, in_base);
             } else {
                 self.rows.write(family, &key, number, value.as_deref());
                 changes.insert(&key, value.map_or(Change::Removed, Change::Put));
             }
         }
         self.written.store(number, Ordering::Release);
-        let shown = self.shown.load(Ordering::Relaxed);
-        if 0 < shown {
-            self.shown.store(shown - 1, Ordering::Relaxed);
+        let eager_publishes = self.eager_publishes.load(Ordering::Relaxed);
+        if 0 < eager_publishes {
+            self.eager_publishes.store(eager_publishes - 1, Ordering::Relaxed);
             self.publish(&writer);
         }
         let is_full = self.limit <= writer.bytes;
         drop(writer);
-        if is_full || is_worth_it {
-            self.bell.notify_all();
+        if is_full || reached_idle_min {
+            self.condvar.notify_all();
         }
         self.batches.fetch_add(1, Ordering::Relaxed);
         self.batch_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        if WRITE_THROUGH_BYTES.max(2 * self.limit) < taken {
+        if WRITE_THROUGH_BYTES.max(2 * self.limit) < charged {
             self.drain()?;
         }
         Ok(())
@@ -403,27 +404,27 @@ impl Core {
     /// For each lock that `batch` puts, checks whether the key exists beneath the newest layer.
     /// Also returns the generation for which the results are valid. The lookups do not hold the
     /// writer lock.
-    fn look_below(&self, batch: &WriteBatch) -> Result<(u64, Vec<bool>)> {
+    fn find_locks_in_base(&self, batch: &WriteBatch) -> Result<(u64, Vec<bool>)> {
         let puts = batch.ops().iter().filter_map(|op| match op {
-            Op::Put(SHORTLIVED, key, _) => Some(key),
+            Op::Put(LOCK_CF, key, _) => Some(key),
             _ => None,
         });
         let mut puts = puts.peekable();
         if puts.peek().is_none() {
             return Ok((0, Vec::new()));
         }
-        let (layers, below) = {
+        let (generation, base) = {
             let writer = self.writer();
-            (writer.layers, writer.newest.below.clone())
+            (writer.generation, writer.newest.base.clone())
         };
-        let are_below = puts.map(|key| Ok(below.get(SHORTLIVED, key)?.is_some()));
-        Ok((layers, are_below.collect::<Result<_>>()?))
+        let in_base_flags = puts.map(|key| Ok(base.get(LOCK_CF, key)?.is_some()));
+        Ok((generation, in_base_flags.collect::<Result<_>>()?))
     }
 
     /// Publishes data that was bulk-loaded directly into the backing engine.
-    fn show_loaded(&self) -> Result<()> {
-        self.look_again(|writer| {
-            writer.layers += 1;
+    fn publish_loaded(&self) -> Result<()> {
+        self.reload_backing(|writer| {
+            writer.generation += 1;
             writer.number += 1;
             self.rows.clear(writer.number);
             self.written.store(writer.number, Ordering::Release);
@@ -433,20 +434,20 @@ impl Core {
     /// Replaces the backing snapshot, which releases the memtables and SSTs that the old one
     /// pinned.
     fn refresh(&self) -> Result<()> {
-        self.look_again(|_| ())
+        self.reload_backing(|_| ())
     }
 
     /// Takes a new snapshot of the backing engine, calls `update` on the writer state and publishes
     /// the result.
-    fn look_again(&self, note: impl FnOnce(&mut Writer)) -> Result<()> {
+    fn reload_backing(&self, update: impl FnOnce(&mut Writer)) -> Result<()> {
         // Exclude concurrent drains, which could otherwise install a snapshot that predates this
         // one.
-        let mut shortlived = self.shortlived();
-        let below = Below::of(&*self.engine)?;
-        *shortlived = below.shortlived();
+        let mut lock_keys = self.lock_keys();
+        let backing = BackingSnapshot::of(&*self.engine)?;
+        *lock_keys = backing.lock_keys();
         let mut writer = self.writer();
-        writer.newest.below = below;
-        note(&mut writer);
+        writer.newest.base = backing;
+        update(&mut writer);
         self.publish(&writer);
         Ok(())
     }
@@ -461,8 +462,8 @@ impl Core {
 
     /// Returns a snapshot that includes all earlier writes, publishing a new one if necessary.
     fn view(&self) -> Arc<View> {
-        if self.shown.load(Ordering::Relaxed) < WRITES_SHOWN {
-            self.shown.store(WRITES_SHOWN, Ordering::Relaxed);
+        if self.eager_publishes.load(Ordering::Relaxed) < EAGER_PUBLISH_WRITES {
+            self.eager_publishes.store(EAGER_PUBLISH_WRITES, Ordering::Relaxed);
         }
         let published = self.published.load();
         if published.number == self.written.load(Ordering::Acquire) {
@@ -475,8 +476,8 @@ impl Core {
 
 /// Converts a layer's net changes into a single write batch.
 fn batch_of(changes: &Families<Change>) -> WriteBatch {
-    let mut batch = WriteBatch::of_owned();
-    for family in Family::ALL {
+    let mut batch = WriteBatch::new_owned();
+    for family in ColumnFamily::ALL {
         let mut cursor = Cursor::new(&changes[family], &KeyRange::all());
         cursor.seek_to_first();
         while let Some(Entry { key, value: change }) = cursor.entry() {
@@ -505,14 +506,14 @@ impl Engine for WriteBuffer {
         self.core.engine.sync()
     }
 
-    fn load(&self, family: Family, pairs: &mut Pairs<'_>) -> Result<()> {
+    fn load(&self, family: ColumnFamily, pairs: &mut Pairs<'_>) -> Result<()> {
         if load::write(self, family, pairs, load::TABLE_BYTES_MIN)? {
             return Ok(());
         }
         // Drain first, so that buffered deletes do not hide the loaded pairs.
         self.core.drain()?;
         self.core.engine.load(family, pairs)?;
-        self.core.show_loaded()
+        self.core.publish_loaded()
     }
 
     fn flush(&self) -> Result<()> {
@@ -525,8 +526,8 @@ impl Engine for WriteBuffer {
         self.core.refresh()
     }
 
-    fn approximate_size(&self, family: Family, range: &KeyRange) -> Result<u64> {
-        let below = self.core.engine.approximate_size(family, range)?;
+    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
+        let backing = self.core.engine.approximate_size(family, range)?;
         let (newest, drained) = {
             let writer = self.core.writer();
             (
@@ -538,45 +539,45 @@ impl Engine for WriteBuffer {
             let (start, end) = tree.span(range);
             end - start
         };
-        Ok(below + bytes(&newest) + drained.as_ref().map_or(0, bytes))
+        Ok(backing + bytes(&newest) + drained.as_ref().map_or(0, bytes))
     }
 
-    fn middle_key(&self, family: Family, range: &KeyRange) -> Result<Option<Bytes>> {
+    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
         self.core.drain()?;
         self.core.engine.middle_key(family, range)
     }
 
     fn headroom(&self) -> u64 {
         // Buffered data is written twice, to the WAL and then to SSTs.
-        2 * self.core.writer().waiting() + self.core.engine.headroom()
+        2 * self.core.writer().buffered_bytes() + self.core.engine.headroom()
     }
 
-    fn make_room(&self) {
-        self.core.engine.make_room();
+    fn reclaim_space(&self) {
+        self.core.engine.reclaim_space();
         // The backing snapshot pins SSTs that compactions have made obsolete. Schedule an idle
         // flush, which replaces that snapshot.
         let mut writer = self.core.writer();
-        if writer.unflushed < QUIET_BYTES_MIN {
-            writer.unflushed = QUIET_BYTES_MIN;
+        if writer.unflushed < IDLE_FLUSH_BYTES_MIN {
+            writer.unflushed = IDLE_FLUSH_BYTES_MIN;
             drop(writer);
-            self.core.bell.notify_all();
+            self.core.condvar.notify_all();
         }
     }
 
     fn statistics(&self) -> Statistics {
         let core = &*self.core;
-        let below = core.engine.statistics();
+        let backing = core.engine.statistics();
         let (waiting, stalls) = {
             let writer = core.writer();
-            (writer.waiting(), writer.stalls)
+            (writer.buffered_bytes(), writer.stalls)
         };
         Statistics {
             stalls,
             batches: core.batches.load(Ordering::Relaxed),
             batch_bytes: core.batch_bytes.load(Ordering::Relaxed),
-            memory_bytes: below.memory_bytes + waiting,
-            cache_bytes: below.cache_bytes + core.rows.bytes(),
-            ..below
+            memory_bytes: backing.memory_bytes + waiting,
+            cache_bytes: backing.cache_bytes + core.rows.bytes(),
+            ..backing
         }
     }
 }
@@ -588,8 +589,8 @@ impl fmt::Debug for WriteBuffer {
 }
 
 impl Snapshot for View {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        if family == SHORTLIVED {
+    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        if family == LOCK_CF {
             // Bypass the row cache. Locks are few and the key usually has none, which the layers
             // can tell quickly.
             return self.layer.get(family, key);
@@ -602,7 +603,7 @@ impl Snapshot for View {
         Ok(found)
     }
 
-    fn prefetch(&self, family: Family, keys: &[Cow<'_, [u8]>]) {
+    fn prefetch(&self, family: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
         self.rows.prefetch(family, keys);
     }
 
@@ -615,15 +616,15 @@ impl Snapshot for View {
         self.rows.value_of_or(key, version, self.number, find)
     }
 
-    fn iter(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.layer.iter(family, range)
     }
 
-    fn iter_briefly(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.layer.iter_briefly(family, range)
+    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.layer.iter_bounded(family, range)
     }
 
-    fn scan(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.layer.scan(family, range)
     }
 }

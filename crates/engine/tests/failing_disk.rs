@@ -18,7 +18,7 @@ use engine::{
 };
 use runtime::testing::FailingDisk;
 
-runtime::answer_for_the_disk!();
+runtime::intercept_disk_io!();
 
 /// A failure is injected at every `STEP`-th fsync, each in a separate run.
 const STEP: usize = 3;
@@ -33,7 +33,7 @@ fn open(kind: Kind, dir: &Path) -> Result<Arc<dyn Engine>> {
 ///
 /// `work` must update its second argument to the number of durable batches as soon as the engine
 /// acknowledges them.
-fn live_and_die(
+fn run_with_fsync_failure(
     kind: Kind,
     successes: u64,
     work: impl FnOnce(&dyn Engine, &mut u32) -> Result<()>,
@@ -62,7 +62,10 @@ fn live_and_die(
         let engine = open(kind, &dir.join("engine"));
         let engine = engine.unwrap_or_else(|error| panic!("{case}, {when}: {error}"));
         let found = count_numbered(&*engine).unwrap();
-        assert!(durable <= found, "{case}, {when}: recovered {found} batches, expected at least {durable}");
+        assert!(
+            durable <= found,
+            "{case}, {when}: recovered {found} batches, expected at least {durable}"
+        );
         (engine, found)
     };
     disk.cut_power(&at_once).unwrap();
@@ -79,7 +82,7 @@ fn live_and_die(
 }
 
 /// Runs a workload that includes syncs, flushes and a compaction.
-fn live(engine: &dyn Engine, durable: &mut u32) -> Result<()> {
+fn workload(engine: &dyn Engine, durable: &mut u32) -> Result<()> {
     for number in 0..12 {
         write_numbered(engine, number)?;
         match number % 4 {
@@ -92,11 +95,11 @@ fn live(engine: &dyn Engine, durable: &mut u32) -> Result<()> {
     engine.compact()
 }
 
-fn no_sync_is_taken_for_a_good_one_that_was_none(kind: Kind) {
+fn check_fsync_failures(kind: Kind) {
     let (mut failed, mut losses) = (0, 0);
     for syncs in (0..).step_by(STEP) {
         // Continue after a failing case, so that every case prints its error.
-        match std::panic::catch_unwind(|| live_and_die(kind, syncs, live)) {
+        match std::panic::catch_unwind(|| run_with_fsync_failure(kind, syncs, workload)) {
             Ok(false) => break,
             Ok(true) => {}
             Err(_) => losses += 1,
@@ -111,12 +114,12 @@ fn no_sync_is_taken_for_a_good_one_that_was_none(kind: Kind) {
 
 #[cfg(feature = "fjall")]
 #[test]
-fn fjall_takes_no_failed_sync_for_a_good_one() {
-    no_sync_is_taken_for_a_good_one_that_was_none(Kind::Fjall);
+fn fjall_never_hides_fsync_failure() {
+    check_fsync_failures(Kind::Fjall);
 }
 
 #[cfg(feature = "rocksdb")]
 #[test]
-fn rocksdb_takes_no_failed_sync_for_a_good_one() {
-    no_sync_is_taken_for_a_good_one_that_was_none(Kind::RocksDb);
+fn rocksdb_never_hides_fsync_failure() {
+    check_fsync_failures(Kind::RocksDb);
 }

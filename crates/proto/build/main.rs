@@ -63,10 +63,10 @@ const REPEATED: i32 = 3;
 /// Returns the sorted paths of the `.proto` files in the subdirectories of `ROOT`.
 fn sources() -> Result<Vec<PathBuf>, Box<dyn Error>> {
     let mut sources = Vec::new();
-    for folder in fs::read_dir(ROOT)? {
-        let folder = folder?.path();
-        if folder.is_dir() {
-            for file in fs::read_dir(folder)? {
+    for dir in fs::read_dir(ROOT)? {
+        let dir = dir?.path();
+        if dir.is_dir() {
+            for file in fs::read_dir(dir)? {
                 sources.push(file?.path());
             }
         }

@@ -75,11 +75,11 @@ fn server(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
     writeln!(out, "use crate::serve::*;")?;
     writeln!(out, "pub trait {ident}: Send + Sync + 'static {{")?;
     for method in &service.methods {
-        let (request, answer) = server_types(method);
+        let (request, response) = server_types(method);
         writeln!(
             out,
-            "fn {}(&self, _: Request<{request}>) \
-             -> impl Future<Output = Result<Response<{answer}>, Status>> + Send {{ unimplemented() }}",
+            "fn {}(&self, _: Request<{request}>) -> impl Future<Output = \
+             Result<Response<{response}>, Status>> + Send {{ unimplemented() }}",
             method.name,
         )?;
     }
@@ -106,12 +106,12 @@ fn kind(method: &Method) -> &'static str {
 fn server_types(method: &Method) -> (String, String) {
     let request = match &*method.input_proto_type {
         BATCH => "crate::Batch".to_owned(),
-        _ => inside(&method.input_type),
+        _ => from_submodule(&method.input_type),
     };
-    let answer = inside(&method.output_type);
+    let response = from_submodule(&method.output_type);
     (
         if method.client_streaming { format!("Streaming<{request}>") } else { request },
-        if method.server_streaming { format!("BoxStream<{answer}>") } else { answer },
+        if method.server_streaming { format!("BoxStream<{response}>") } else { response },
     )
 }
 
@@ -122,17 +122,19 @@ fn client(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
     writeln!(out, "client!({ident}Client);")?;
     writeln!(out, "impl<T: Transport> {ident}Client<T> {{")?;
     for method in &service.methods {
-        let (request, answer) = (inside(&method.input_type), inside(&method.output_type));
-        let takes = if method.client_streaming {
+        let (request, response) =
+            (from_submodule(&method.input_type), from_submodule(&method.output_type));
+        let request_bound = if method.client_streaming {
             format!("IntoStreamingRequest<Message = {request}>")
         } else {
             format!("IntoRequest<{request}>")
         };
-        let returns = if method.server_streaming { format!("Streaming<{answer}>") } else { answer };
+        let returns =
+            if method.server_streaming { format!("Streaming<{response}>") } else { response };
         writeln!(
             out,
-            "pub async fn {}(&mut self, request: impl {takes}) -> Result<Response<{returns}>, Status> \
-             {{ self.0.{}(\"/{name}/{}\", request).await }}",
+            "pub async fn {}(&mut self, request: impl {request_bound}) -> \
+             Result<Response<{returns}>, Status> {{ self.0.{}(\"/{name}/{}\", request).await }}",
             method.name,
             kind(method),
             method.proto_name,
@@ -142,7 +144,7 @@ fn client(service: &Service, name: &str, out: &mut String) -> std::fmt::Result {
 }
 
 /// Adjusts a type path for use in a submodule of the package's module.
-fn inside(path: &str) -> String {
+fn from_submodule(path: &str) -> String {
     format!("super::{path}")
 }
 

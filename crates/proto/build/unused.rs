@@ -61,7 +61,7 @@ const UNUSED: &[&str] = &[
 /// Removes the [`UNUSED`] methods from `files`, along with the messages that only they use.
 pub(crate) fn remove(files: &mut FileDescriptorSet) {
     let (mut removed, mut kept) = (Vec::new(), Vec::new());
-    let mut parts = Parts::default();
+    let mut dependencies = Dependencies::default();
     for file in &mut files.file {
         let package = file.package().to_owned();
         let comments = &mut file.source_code_info;
@@ -75,12 +75,12 @@ pub(crate) fn remove(files: &mut FileDescriptorSet) {
             });
         }
         for message in &file.message_type {
-            parts.add(&format!(".{package}"), message);
+            dependencies.add(&format!(".{package}"), message);
         }
     }
-    let removed = parts.of(removed);
-    kept.extend(parts.0.keys().filter(|name| !removed.contains(*name)).cloned());
-    let kept = parts.of(kept);
+    let removed = dependencies.closure(removed);
+    kept.extend(dependencies.0.keys().filter(|name| !removed.contains(*name)).cloned());
+    let kept = dependencies.closure(kept);
     for file in &mut files.file {
         let package = file.package().to_owned();
         let is_kept =
@@ -119,30 +119,30 @@ fn retain<T>(
 
 /// Maps each message to the types that its generated code depends on.
 #[derive(Default)]
-struct Parts(BTreeMap<String, Vec<String>>);
+struct Dependencies(BTreeMap<String, Vec<String>>);
 
-impl Parts {
+impl Dependencies {
     fn add(&mut self, parent: &str, message: &DescriptorProto) {
         let name = format!("{parent}.{}", message.name());
-        let mut parts: Vec<_> =
+        let mut dependencies: Vec<_> =
             message.field.iter().map(|field| field.type_name().to_owned()).collect();
         // A nested message and its parent are kept or removed together.
-        parts.push(parent.to_owned());
+        dependencies.push(parent.to_owned());
         for nested in &message.nested_type {
-            parts.push(format!("{name}.{}", nested.name()));
+            dependencies.push(format!("{name}.{}", nested.name()));
             self.add(&name, nested);
         }
-        self.0.insert(name, parts);
+        self.0.insert(name, dependencies);
     }
 
     /// Returns the messages in `types` and their transitive dependencies.
-    fn of(&self, mut types: Vec<String>) -> BTreeSet<String> {
+    fn closure(&self, mut types: Vec<String>) -> BTreeSet<String> {
         let mut found = BTreeSet::new();
         while let Some(name) = types.pop() {
-            if let Some(parts) = self.0.get(&name)
+            if let Some(dependencies) = self.0.get(&name)
                 && found.insert(name)
             {
-                types.extend_from_slice(parts);
+                types.extend_from_slice(dependencies);
             }
         }
         found

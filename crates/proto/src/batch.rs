@@ -12,9 +12,9 @@ use prost::{
 use tonic::Status;
 
 use crate::{
-    Need, Wire,
+    MemoryDemand, Wire,
     count::{self, BYTES_MIN, FIELDS_MAX, Fields},
-    entering::medium_bytes,
+    request_quota::medium_bytes,
     tikvpb::{BatchCommandsRequest, batch_commands_request::Request},
     wire,
 };
@@ -24,10 +24,10 @@ const REQUESTS: u32 = 1;
 const REQUEST_IDS: u32 = 2;
 
 /// The memory of an empty decoded command, expressed as a number of fields.
-const FIELDS_OF_COMMAND: usize = 8;
+const FIELDS_PER_COMMAND: usize = 8;
 
 /// Messages smaller than this are always decoded as a single part.
-const PARTED_BYTES_MIN: usize = 16 << 10;
+const SPLIT_BYTES_MIN: usize = 16 << 10;
 
 /// An undecoded `BatchCommandsRequest`.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ pub enum Part {
     /// Commands and their request ids.
     Commands(BatchCommandsRequest),
     /// A single command that has too many fields to decode.
-    Refused {
+    Rejected {
         /// The command's request id.
         id: u64,
         /// An empty command of the same type, which determines the type of the response.
@@ -71,21 +71,21 @@ impl Batch {
 
     /// Returns an upper bound on the quota needed to decode the next part, or `None` if the part
     /// has only a moderate number of small commands.
-    pub(crate) fn need_of_part(&self) -> Option<Need> {
-        let is_whole = self.commands.len() < PARTED_BYTES_MIN;
+    pub(crate) fn next_part_demand(&self) -> Option<MemoryDemand> {
+        let is_single_part = self.commands.len() < SPLIT_BYTES_MIN;
         let (mut weight, mut medium) = (0, 0);
         for (_, request) in Fields(&self.commands).filter(|field| field.0 == REQUESTS) {
-            if is_whole && request.len() < BYTES_MIN {
+            if is_single_part && request.len() < BYTES_MIN {
                 continue;
             }
-            let fields = fields_of(request);
-            weight += FIELDS_OF_COMMAND + fields;
+            let fields = command_fields(request);
+            weight += FIELDS_PER_COMMAND + fields;
             if FIELDS_MAX <= weight {
                 break;
             }
             medium += medium_bytes(request.len(), fields);
         }
-        Need::to_decode(weight.min(FIELDS_MAX), medium)
+        MemoryDemand::to_decode(weight.min(FIELDS_MAX), medium)
     }
 
     /// Decodes the next commands, using at most as much memory as the largest allowed unary
@@ -94,7 +94,7 @@ impl Batch {
     /// # Errors
     /// Returns INTERNAL if the message is malformed.
     pub fn take_part(&mut self) -> Result<Part, Status> {
-        if self.ids.is_none() && self.commands.len() < PARTED_BYTES_MIN {
+        if self.ids.is_none() && self.commands.len() < SPLIT_BYTES_MIN {
             let whole = std::mem::take(&mut self.commands);
             return BatchCommandsRequest::parse(whole).map(Part::Commands);
         }
@@ -102,8 +102,8 @@ impl Batch {
         let (mut part, mut weight) = (BatchCommandsRequest::default(), 0);
         let mut rest = self.commands.clone();
         while let Some(request) = take_field(&mut rest, REQUESTS)? {
-            let fields = fields_of(&request);
-            weight += FIELDS_OF_COMMAND + fields;
+            let fields = command_fields(&request);
+            weight += FIELDS_PER_COMMAND + fields;
             if FIELDS_MAX < weight && !part.requests.is_empty() {
                 return Ok(Part::Commands(part));
             }
@@ -111,11 +111,11 @@ impl Batch {
             let Some(id) = take_id(ids, more_ids)? else { break };
             self.commands.advance(self.commands.len() - rest.len());
             if FIELDS_MAX < fields {
-                let request = Box::new(emptied(&request)?);
-                return Ok(Part::Refused { id, request, reason: count::too_many(fields) });
+                let request = Box::new(empty_command(&request)?);
+                return Ok(Part::Rejected { id, request, reason: count::too_many(fields) });
             }
             part.request_ids.push(id);
-            part.requests.push(Request::decode(request).map_err(damaged)?);
+            part.requests.push(Request::decode(request).map_err(malformed)?);
         }
         self.commands = Bytes::new();
         Ok(Part::Commands(part))
@@ -140,7 +140,7 @@ impl Wire for Batch {
 
 /// Counts the fields of the command in `request`. The decoder merges repeated occurrences of a
 /// command, so all occurrences are counted.
-fn fields_of(request: &[u8]) -> usize {
+fn command_fields(request: &[u8]) -> usize {
     Fields(request).map(|(_, command)| count::fields(command)).sum()
 }
 
@@ -164,20 +164,20 @@ fn take_id(ids: &mut Bytes, message: &mut Bytes) -> Result<Option<u64>, Status> 
         let Some(more) = take_field(message, REQUEST_IDS)? else { return Ok(None) };
         *ids = more;
     }
-    decode_varint(ids).map(Some).map_err(damaged)
+    decode_varint(ids).map(Some).map_err(malformed)
 }
 
 /// Returns an empty command of the same type as `request`.
-fn emptied(request: &[u8]) -> Result<Request, Status> {
+fn empty_command(request: &[u8]) -> Result<Request, Status> {
     let mut empty = Vec::new();
     if let Some((kind, _)) = Fields(request).last() {
         encode_key(kind, WireType::LengthDelimited, &mut empty);
         empty.push(0);
     }
-    Request::decode(Bytes::from(empty)).map_err(damaged)
+    Request::decode(Bytes::from(empty)).map_err(malformed)
 }
 
-fn damaged(error: DecodeError) -> Status {
+fn malformed(error: DecodeError) -> Status {
     Status::internal(error.to_string())
 }
 
@@ -202,8 +202,8 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_bounded_and_have_every_command_with_its_id() {
-        for (keys, in_part) in [(5120, 51), (0, FIELDS_MAX / FIELDS_OF_COMMAND)] {
+    fn parts_are_bounded_and_preserve_ids() {
+        for (keys, in_part) in [(5120, 51), (0, FIELDS_MAX / FIELDS_PER_COMMAND)] {
             let gets = |first_id: usize, count| batch(first_id as u64, vec![get(keys); count]);
             let found = parts(gets(0, in_part + 9).encode_to_vec()).unwrap();
             assert!(found == [gets(0, in_part), gets(in_part, 9)].map(Part::Commands), "{keys}");
@@ -211,42 +211,45 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_weighed_before_it_is_decoded() {
+    fn part_memory_is_estimated_before_decoding() {
         let mut batch = Batch::parse(batch(0, vec![get(5120); 60]).encode_to_vec().into()).unwrap();
-        assert_eq!(batch.need_of_part(), Some(Need::Fields(FIELDS_MAX)));
+        assert_eq!(batch.next_part_demand(), Some(MemoryDemand::Fields(FIELDS_MAX)));
         batch.take_part().unwrap();
-        assert_eq!(batch.need_of_part(), Some(Need::Fields(9 * (FIELDS_OF_COMMAND + 5120))));
+        assert_eq!(
+            batch.next_part_demand(),
+            Some(MemoryDemand::Fields(9 * (FIELDS_PER_COMMAND + 5120)))
+        );
     }
 
     #[test]
-    fn medium_commands_need_room_and_small_ones_beside_them_do_not() {
-        let need = |requests| {
-            Batch::parse(batch(0, requests).encode_to_vec().into()).unwrap().need_of_part()
+    fn only_medium_commands_count_against_quota() {
+        let demand = |requests| {
+            Batch::parse(batch(0, requests).encode_to_vec().into()).unwrap().next_part_demand()
         };
-        assert_eq!(need(vec![get(2); 128]), None);
-        let bytes = get(500).encoded_len() + 500 * Need::FIELD_BYTES;
-        assert_eq!(need(vec![get(500), get(2), get(500)]), Some(Need::Medium(2 * bytes)));
+        assert_eq!(demand(vec![get(2); 128]), None);
+        let bytes = get(500).encoded_len() + 500 * MemoryDemand::FIELD_BYTES;
+        assert_eq!(demand(vec![get(500), get(2), get(500)]), Some(MemoryDemand::Medium(2 * bytes)));
     }
 
     #[test]
-    fn a_command_that_is_too_large_is_refused_alone() {
+    fn oversized_command_is_rejected_individually() {
         let found = parts(batch(7, vec![get(1), get(FIELDS_MAX + 1), get(2)]).encode_to_vec());
         let reason = count::too_many(FIELDS_MAX + 1);
         let expected = [
             Part::Commands(batch(7, vec![get(1)])),
-            Part::Refused { id: 8, request: Box::new(get(0)), reason },
+            Part::Rejected { id: 8, request: Box::new(get(0)), reason },
             Part::Commands(batch(9, vec![get(2)])),
         ];
         assert_eq!(found.unwrap(), expected);
     }
 
     #[test]
-    fn ids_may_stand_anywhere_and_damage_is_an_error() {
+    fn accepts_scattered_ids_and_rejects_truncation() {
         let commands =
-            BatchCommandsRequest { requests: vec![get(PARTED_BYTES_MIN); 3], ..Default::default() };
+            BatchCommandsRequest { requests: vec![get(SPLIT_BYTES_MIN); 3], ..Default::default() };
         // The first id is unpacked, the second is packed, and the third is missing.
         let message = [&[16, 5][..], &commands.encode_to_vec(), &[18, 1, 6]].concat();
-        let expected = Part::Commands(batch(5, vec![get(PARTED_BYTES_MIN); 2]));
+        let expected = Part::Commands(batch(5, vec![get(SPLIT_BYTES_MIN); 2]));
         assert!(parts(message.clone()).unwrap() == [expected]);
         for length in [message.len() / 2, message.len() - 1] {
             assert!(parts(message[..length].to_vec()).is_err());

@@ -65,7 +65,7 @@ impl<T: Transport> Caller<T> {
     /// Returns the server's error status, or a status that describes the transport failure.
     pub async fn call(&mut self, path: &'static str, frame: Bytes) -> Result<Bytes, Status> {
         let (metadata, extensions) = (MetadataMap::new(), tonic::Extensions::default());
-        self.exchange(path, metadata, extensions, frame).await.map(|(_, answer)| answer)
+        self.exchange(path, metadata, extensions, frame).await.map(|(_, response)| response)
     }
 
     pub(crate) async fn unary<Q: Wire, A: Wire>(
@@ -76,8 +76,8 @@ impl<T: Transport> Caller<T> {
         let (metadata, extensions, message) = request.into_request().into_parts();
         let frame = message.frame();
         drop(message);
-        let (metadata, answer) = self.exchange(path, metadata, extensions, frame).await?;
-        Ok(Response::from_parts(metadata, A::parse(answer)?, Default::default()))
+        let (metadata, response) = self.exchange(path, metadata, extensions, frame).await?;
+        Ok(Response::from_parts(metadata, A::parse(response)?, Default::default()))
     }
 
     /// Sends one encoded request and returns the encoded response.
@@ -99,8 +99,8 @@ impl<T: Transport> Caller<T> {
         request.headers_mut().insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
         *request.extensions_mut() = extensions;
 
-        let answer = self.transport.call(request).await;
-        let (head, body) = answer.map_err(|error| Status::from_error(error.into()))?.into_parts();
+        let response = self.transport.call(request).await;
+        let (head, body) = response.map_err(|error| Status::from_error(error.into()))?.into_parts();
         // A trailers-only response carries its status in the headers.
         if let Some(status) = Status::from_header_map(&head.headers)
             && status.code() != Code::Ok
@@ -112,7 +112,7 @@ impl<T: Transport> Caller<T> {
         let status = trailers.as_ref().and_then(Status::from_header_map);
         match (status, message) {
             (Some(status), _) if status.code() != Code::Ok => Err(status),
-            (None, _) if head.status != StatusCode::OK => Err(no_grpc(head.status)),
+            (None, _) if head.status != StatusCode::OK => Err(from_http_status(head.status)),
             (_, Some(message)) => Ok((MetadataMap::from_headers(head.headers), message)),
             (_, None) => Err(Status::internal("Missing response message.")),
         }
@@ -168,7 +168,7 @@ fn not_ready(error: impl Into<StdError>) -> Status {
 }
 
 /// Maps the HTTP status of a response without `grpc-status`, e.g. from a proxy, to a gRPC status.
-fn no_grpc(status: StatusCode) -> Status {
+fn from_http_status(status: StatusCode) -> Status {
     let code = match status {
         StatusCode::BAD_REQUEST => Code::Internal,
         StatusCode::UNAUTHORIZED => Code::Unauthenticated,

@@ -58,7 +58,8 @@ pub(crate) fn check(message: &[u8]) -> Result<usize, Status> {
 /// Returns the error message for a request with too many fields.
 pub(crate) fn too_many(fields: usize) -> String {
     format!(
-        "request has {fields} fields, which exceeds the limit of {FIELDS_MAX}; split it into smaller requests"
+        "request has {fields} fields, which exceeds the limit of {FIELDS_MAX}; split it into \
+         smaller requests"
     )
 }
 
@@ -73,7 +74,7 @@ mod tests {
     };
 
     #[test]
-    fn fields_are_counted_as_they_are_read() {
+    fn field_count_matches_decoder() {
         let put = RawBatchPutRequest {
             pairs: vec![KvPair { key: "k".into(), value: "v".into(), ..KvPair::default() }; 9],
             cf: "default".to_owned(),
@@ -82,21 +83,21 @@ mod tests {
         };
         let message = put.encode_to_vec();
         assert_eq!(fields(&message), 11);
-        for cut in 0..message.len() {
-            assert!(fields(&message[..cut]) < 11);
+        for len in 0..message.len() {
+            assert!(fields(&message[..len]) < 11);
         }
         // The decoder skips unknown groups, so counting must continue past one too.
         assert_eq!(fields(&[&[0x7b, 8, 1, 0x7c][..], &message].concat()), 12);
     }
 
     #[test]
-    fn small_requests_that_would_be_large_in_memory_are_refused_before_they_are_read() {
-        let is_refused = |result: Result<_, Status>| {
+    fn rejects_too_many_fields_before_decoding() {
+        let is_rejected = |result: Result<_, Status>| {
             result.is_err_and(|status| status.code() == tonic::Code::OutOfRange)
         };
         let prewrite =
             |count: usize| PrewriteRequest::parse_request([18, 0].repeat(count).into()).map(drop);
         assert!(prewrite(100_000).is_ok());
-        assert!(is_refused(prewrite(FIELDS_MAX + 1)));
+        assert!(is_rejected(prewrite(FIELDS_MAX + 1)));
     }
 }

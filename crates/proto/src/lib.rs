@@ -29,8 +29,8 @@ mod batch;
 mod call;
 mod codec;
 mod count;
-mod entering;
-mod leaving;
+mod request_quota;
+mod response_quota;
 mod serve;
 mod unary;
 mod wire;
@@ -38,8 +38,8 @@ mod wire;
 pub use batch::{Batch, Part};
 pub use call::Caller;
 pub use codec::SizedCodec;
-pub use entering::{Backlog, Entering, Finding, Need, Room, Rooms};
-pub use leaving::Leaving;
+pub use request_quota::{Backlog, MemoryDemand, Permit, PermitFuture, RequestQuota, StreamPermits};
+pub use response_quota::ResponseQuota;
 pub use wire::{Rest, Streamed, Wire, frame, prefixed};
 
 macro_rules! include_proto {

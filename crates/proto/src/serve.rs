@@ -26,8 +26,8 @@ use tonic::{
 };
 
 use crate::{
-    Entering, Leaving, Room, SizedCodec, Streamed, Wire, count,
-    entering::Gate,
+    Permit, RequestQuota, ResponseQuota, SizedCodec, Streamed, Wire, count,
+    request_quota::Gate,
     unary::{MESSAGE_BYTES_MAX, OneMessage, receive},
     wire::Rest,
 };
@@ -40,8 +40,8 @@ pub type ResponseFuture = BoxFuture<http::Response<tonic::body::Body>, Infallibl
 pub struct ServerOptions {
     /// The maximum request size in bytes. `None` means 4 MiB.
     pub(crate) limit: Option<usize>,
-    pub(crate) entering: Entering,
-    pub(crate) leaving: Leaving,
+    pub(crate) request_quota: RequestQuota,
+    pub(crate) response_quota: ResponseQuota,
 }
 
 impl ServerOptions {
@@ -78,19 +78,19 @@ where
     F: Future<Output = Result<Response<A>, Status>> + Send,
 {
     Box::pin(async move {
-        let answer = match message(request, &options).await {
+        let response = match message(request, &options).await {
             // Hold the request's permits until the response is ready.
-            Ok((request, _rooms)) => match parse(request) {
+            Ok((request, _permits)) => match parse(request) {
                 Ok(request) => method(request).await,
                 Err(status) => Err(status),
             },
             Err(status) => Err(status),
         };
-        Ok(match answer {
-            Ok(answer) => {
-                let (metadata, answer, _) = answer.into_parts();
-                let (message, rest) = answer.into_chunks();
-                answered(metadata, (options.leaving.piece(message), rest))
+        Ok(match response {
+            Ok(response) => {
+                let (metadata, response, _) = response.into_parts();
+                let (message, rest) = response.into_chunks();
+                into_http_response(metadata, (options.response_quota.track(message), rest))
             }
             Err(status) => status.into_http(),
         })
@@ -102,7 +102,7 @@ where
 async fn message<B>(
     request: http::Request<B>,
     options: &ServerOptions,
-) -> Result<(Request<Bytes>, [Option<Room>; 2]), Status>
+) -> Result<(Request<Bytes>, [Option<Permit>; 2]), Status>
 where
     B: Body<Data = Bytes>,
     B::Error: Into<StdError>,
@@ -120,15 +120,15 @@ where
         return Err(status);
     }
     let body = pin!(body);
-    let mut body = Gate::new(body, options.entering.clone(), options.limit());
+    let mut body = Gate::new(body, options.request_quota.clone(), options.limit());
     let (message, _) = receive(&mut body, options.limit()).await?;
     let message = message.ok_or_else(|| Status::internal("Missing request message."))?;
-    let decoded = match options.entering.to_decode(message.len(), count::check(&message)?) {
+    let decoded = match options.request_quota.to_decode(message.len(), count::check(&message)?) {
         Some(waiting) => Some(waiting.await?),
         None => None,
     };
     let metadata = MetadataMap::from_headers(parts.headers);
-    Ok((Request::from_parts(metadata, parts.extensions, message), [body.into_room(), decoded]))
+    Ok((Request::from_parts(metadata, parts.extensions, message), [body.into_permit(), decoded]))
 }
 
 fn parse<Q: Wire>(request: Request<Bytes>) -> Result<Request<Q>, Status> {
@@ -136,7 +136,7 @@ fn parse<Q: Wire>(request: Request<Bytes>) -> Result<Request<Q>, Status> {
     Ok(Request::from_parts(metadata, extensions, Q::parse(message)?))
 }
 
-fn answered(
+fn into_http_response(
     metadata: MetadataMap,
     (message, rest): (Bytes, Rest),
 ) -> http::Response<tonic::body::Body> {
@@ -172,7 +172,7 @@ where
 }
 
 macro_rules! stream {
-    ($name:ident, $request:ty, $answer:ty) => {
+    ($name:ident, $request:ty, $response:ty) => {
         /// Serves a streaming call.
         pub(crate) fn $name<B, Q, A, F>(
             request: http::Request<B>,
@@ -184,14 +184,14 @@ macro_rules! stream {
             B::Error: Into<StdError> + Send,
             Q: Wire,
             A: Streamed,
-            F: Future<Output = Result<Response<$answer>, Status>> + Send + 'static,
+            F: Future<Output = Result<Response<$response>, Status>> + Send + 'static,
         {
             Box::pin(async move {
                 let mut grpc = Grpc::new(SizedCodec::<A, Q>::default())
                     .apply_max_message_size_config(options.limit, None);
                 let limit = options.limit();
-                let request = options.entering.stream(request, limit);
-                Ok(options.leaving.stream(grpc.$name(Method(Some(method)), request).await))
+                let request = options.request_quota.stream(request, limit);
+                Ok(options.response_quota.stream(grpc.$name(Method(Some(method)), request).await))
             })
         }
     };
@@ -217,15 +217,15 @@ macro_rules! server {
 
             /// Makes large requests wait for a permit from the given quota.
             #[must_use]
-            pub fn entering(mut self, entering: crate::Entering) -> Self {
-                self.options.entering = entering;
+            pub fn request_quota(mut self, request_quota: crate::RequestQuota) -> Self {
+                self.options.request_quota = request_quota;
                 self
             }
 
             /// Sets the hook that accounts for the memory of outgoing responses.
             #[must_use]
-            pub fn leaving(mut self, leaving: crate::Leaving) -> Self {
-                self.options.leaving = leaving;
+            pub fn response_quota(mut self, response_quota: crate::ResponseQuota) -> Self {
+                self.options.response_quota = response_quota;
                 self
             }
 

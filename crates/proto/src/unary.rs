@@ -19,7 +19,7 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// The factor by which the receive buffer grows, relative to the bytes received so far. Small steps
 /// would copy the data too often. Allocating the announced length up front would let a length
 /// prefix alone consume memory.
-const ROOM_AHEAD: usize = 8;
+const GROWTH_FACTOR: usize = 8;
 
 /// An outgoing body with one message, followed by trailers if it is a response.
 ///
@@ -105,7 +105,7 @@ impl Message {
                 self.bytes.put(data.split_to(missing));
                 let compressed = self.bytes.get_u8();
                 let length = self.bytes.get_u32() as usize;
-                self.begins(compressed, length)?;
+                self.check_prefix(compressed, length)?;
                 // Copy into a separate buffer, because a slice would pin the connection's entire
                 // read buffer. Size it for the received data only, so that a prefix alone cannot
                 // consume memory.
@@ -115,32 +115,35 @@ impl Message {
         };
         // Discard any data after the first message.
         data.truncate(length - self.bytes.len());
-        let (had, has) = (self.bytes.len(), self.bytes.len() + data.len());
-        if self.bytes.capacity() < has {
-            self.bytes.reserve(has.saturating_mul(ROOM_AHEAD).min(length) - had);
+        let (old_len, new_len) = (self.bytes.len(), self.bytes.len() + data.len());
+        if self.bytes.capacity() < new_len {
+            self.bytes.reserve(new_len.saturating_mul(GROWTH_FACTOR).min(length) - old_len);
         }
         self.bytes.put(data);
         Ok(())
     }
 
-    fn begins(&self, compressed: u8, length: usize) -> Result<(), Status> {
+    fn check_prefix(&self, compressed: u8, length: usize) -> Result<(), Status> {
         match compressed {
             0 => {}
             1 => {
                 return Err(Status::internal(
-                    "protocol error: received message with compressed-flag but no grpc-encoding was specified",
+                    "protocol error: received message with compressed-flag but no grpc-encoding \
+                     was specified",
                 ));
             }
             flag => {
                 return Err(Status::internal(format!(
-                    "protocol error: received message with invalid compression flag: {flag} (valid flags are 0 and 1)"
+                    "protocol error: received message with invalid compression flag: {flag} \
+                     (valid flags are 0 and 1)"
                 )));
             }
         }
         match length <= self.limit {
             true => Ok(()),
             false => Err(Status::out_of_range(format!(
-                "Error, decoded message length too large: found {length} bytes, the limit is: {} bytes",
+                "Error, decoded message length too large: found {length} bytes, the limit is: {} \
+                 bytes",
                 self.limit
             ))),
         }
@@ -159,20 +162,20 @@ impl Message {
 mod tests {
     use super::*;
 
-    fn read(pieces: &[&'static [u8]], limit: usize) -> Result<Option<Bytes>, Status> {
+    fn read(chunks: &[&'static [u8]], limit: usize) -> Result<Option<Bytes>, Status> {
         let mut message = Message::new(limit);
-        for piece in pieces {
-            message.add(Bytes::from_static(piece))?;
+        for chunk in chunks {
+            message.add(Bytes::from_static(chunk))?;
         }
         message.end()
     }
 
     #[test]
-    fn a_message_is_the_same_in_however_many_pieces_it_comes() {
+    fn reassembles_message_split_at_any_offset() {
         let frame = b"\0\0\0\0\x03abc";
-        for cut in 0..=frame.len() {
-            let (first, second) = frame.split_at(cut);
-            assert_eq!(read(&[first, second], 3).unwrap().unwrap(), "abc", "split at {cut}");
+        for split in 0..=frame.len() {
+            let (first, second) = frame.split_at(split);
+            assert_eq!(read(&[first, second], 3).unwrap().unwrap(), "abc", "split at {split}");
         }
         assert_eq!(read(&[b"\0\0\0\0\0"], 3).unwrap().unwrap(), "");
         assert_eq!(read(&[b"\0\0\0\0\x01a", b"\0\0\0\0\x01b"], 3).unwrap().unwrap(), "a");
@@ -180,24 +183,24 @@ mod tests {
     }
 
     #[test]
-    fn the_buffer_of_a_message_grows_in_few_steps_and_with_what_is_there() {
+    fn buffer_grows_in_few_proportional_steps() {
         const LENGTH: usize = 16 << 20;
         let mut message = Message::new(LENGTH);
         message.add([&[0][..], &(LENGTH as u32).to_be_bytes()].concat().into()).unwrap();
-        let (piece, mut steps) = (Bytes::from(vec![0; 16 << 10]), 0);
-        for received in (1..).map(|pieces| pieces * piece.len()).take(LENGTH / piece.len()) {
+        let (chunk, mut steps) = (Bytes::from(vec![0; 16 << 10]), 0);
+        for received in (1..).map(|chunks| chunks * chunk.len()).take(LENGTH / chunk.len()) {
             let before = message.bytes.capacity();
-            message.add(piece.clone()).unwrap();
+            message.add(chunk.clone()).unwrap();
             steps += usize::from(before != message.bytes.capacity());
-            assert!(message.bytes.capacity() <= 2 * ROOM_AHEAD * received);
+            assert!(message.bytes.capacity() <= 2 * GROWTH_FACTOR * received);
         }
         assert!(steps <= 5, "buffer grew {steps} times");
         assert_eq!(message.end().unwrap().unwrap().len(), LENGTH);
     }
 
     #[test]
-    fn what_is_no_message_is_refused() {
-        let code = |pieces: &[&'static [u8]]| read(pieces, 3).unwrap_err().code();
+    fn rejects_malformed_and_oversized_frames() {
+        let code = |chunks: &[&'static [u8]]| read(chunks, 3).unwrap_err().code();
         assert_eq!(code(&[b"\0\0\0\0\x04abcd"]), tonic::Code::OutOfRange);
         assert_eq!(code(&[b"\0\xff\xff\xff\xff"]), tonic::Code::OutOfRange);
         assert_eq!(code(&[b"\x01\0\0\0\x03abc"]), tonic::Code::Internal);

@@ -179,24 +179,24 @@ pub(crate) fn parts<T: Item, M: prost::Message>(
         if next.is_some() {
             return next.take();
         }
-        let (mut some, mut bytes) = (Vec::new(), 0);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
         while bytes < CHUNK_BYTES_MIN
             && let Some(mut item) = items.next()
         {
             let large = item.large().filter(|(_, value)| CHUNK_BYTES_MIN <= value.len());
-            if let Some((of_value, value)) = large {
+            if let Some((value_number, value)) = large {
                 let value = std::mem::take(value);
-                let mut before = part(some).encode_to_vec();
+                let mut before = part(batch).encode_to_vec();
                 begin_field(&mut before, number, len_before(&item, value.len()) + value.len());
                 item.encode_raw(&mut before);
-                begin_field(&mut before, of_value, value.len());
+                begin_field(&mut before, value_number, value.len());
                 next = Some(value);
                 return Some(before.into());
             }
             bytes += item.encoded_len();
-            some.push(item);
+            batch.push(item);
         }
-        (!some.is_empty()).then(|| part(some).encode_to_vec().into())
+        (!batch.is_empty()).then(|| part(batch).encode_to_vec().into())
     }))
 }
 
@@ -221,28 +221,28 @@ mod tests {
     use crate::{coprocessor::Response, kvrpcpb};
 
     #[test]
-    fn an_answer_in_pieces_is_the_same_message_and_large_data_are_not_copied() {
+    fn chunked_response_round_trips_without_copying() {
         for len in [0, 1, CHUNK_BYTES_MIN - 1, CHUNK_BYTES_MIN, 3 * CHUNK_BYTES_MIN] {
-            let answer = Response {
+            let response = Response {
                 data: vec![7; len].into(),
                 other_error: "text".to_owned(),
                 cache_last_version: 9,
                 ..Response::default()
             };
-            let data = answer.data.clone();
-            let (first, mut rest) = answer.clone().into_chunks();
+            let data = response.data.clone();
+            let (first, mut rest) = response.clone().into_chunks();
             let second = rest.as_mut().and_then(Iterator::next).unwrap_or_default();
             let is_large = CHUNK_BYTES_MIN <= len;
             assert_eq!(second.len(), if is_large { len } else { 0 });
             assert!(!is_large || second.as_ptr() == data.as_ptr());
             let message = [&first[..], &second].concat();
-            assert_eq!(message[..PREFIX_BYTES], answer.frame()[..PREFIX_BYTES]);
-            assert_eq!(Response::parse(message[PREFIX_BYTES..].to_vec().into()).unwrap(), answer);
+            assert_eq!(message[..PREFIX_BYTES], response.frame()[..PREFIX_BYTES]);
+            assert_eq!(Response::parse(message[PREFIX_BYTES..].to_vec().into()).unwrap(), response);
         }
     }
 
     #[test]
-    fn many_pairs_are_the_same_message_and_written_out_as_they_leave() {
+    fn repeated_field_is_encoded_lazily_and_round_trips() {
         for (count, len) in [(0, 0), (1, 10), (1, CHUNK_BYTES_MIN), (40, 100_000), (5_000, 100)] {
             let value: Bytes = vec![7; len].into();
             let pair = |key: u32| kvrpcpb::KvPair {
@@ -250,21 +250,24 @@ mod tests {
                 value: value.clone(),
                 ..Default::default()
             };
-            let answer = kvrpcpb::RawScanResponse {
+            let response = kvrpcpb::RawScanResponse {
                 region_error: Some(Box::default()),
                 kvs: (0..count).map(pair).collect(),
             };
-            let (first, rest) = answer.clone().into_chunks();
+            let (first, rest) = response.clone().into_chunks();
             assert_eq!(rest.is_some(), CHUNK_BYTES_MIN <= count as usize * len);
-            let (mut message, whole) = (first.to_vec(), answer.frame());
-            for piece in rest.into_iter().flatten() {
-                let is_value = piece.as_ptr() == value.as_ptr();
-                assert!(is_value || piece.len() <= 2 * CHUNK_BYTES_MIN);
-                message.extend_from_slice(&piece);
+            let (mut message, whole) = (first.to_vec(), response.frame());
+            for chunk in rest.into_iter().flatten() {
+                let is_value = chunk.as_ptr() == value.as_ptr();
+                assert!(is_value || chunk.len() <= 2 * CHUNK_BYTES_MIN);
+                message.extend_from_slice(&chunk);
             }
             assert_eq!(message[..PREFIX_BYTES], whole[..PREFIX_BYTES]);
             let read = kvrpcpb::RawScanResponse::parse(message[PREFIX_BYTES..].to_vec().into());
-            assert!(read.unwrap() == answer && message.len() == whole.len(), "{count} values of {len} bytes");
+            assert!(
+                read.unwrap() == response && message.len() == whole.len(),
+                "{count} values of {len} bytes"
+            );
         }
     }
 }

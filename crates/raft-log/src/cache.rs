@@ -13,7 +13,7 @@ use crate::{index::Region, log::Ticket};
 
 /// A cached entry. Its term and disk position are in the corresponding `Location`.
 #[derive(Clone, Debug)]
-pub(crate) struct Recent {
+pub(crate) struct CachedEntry {
     ticket: Ticket,
     pub(crate) kind: u8,
     pub(crate) data: Bytes,
@@ -55,25 +55,25 @@ impl Cache {
     /// Caches the entry at `index`, which must be the last entry of its region.
     pub(crate) fn push(
         &mut self,
-        recent: &mut VecDeque<Recent>,
+        recent: &mut VecDeque<CachedEntry>,
         ticket: Ticket,
         (region, index): (u64, u64),
         (kind, data): (u8, Bytes),
     ) {
         self.data_bytes += data.len();
         self.queue.push_back(Queued { ticket, region, index });
-        recent.push_back(Recent { ticket, kind, data });
+        recent.push_back(CachedEntry { ticket, kind, data });
     }
 
     /// Evicts all of a region's cached entries, provided that all of them are durable.
-    pub(crate) fn rest(&mut self, recent: &mut VecDeque<Recent>, durable: Ticket) {
+    pub(crate) fn evict_region(&mut self, recent: &mut VecDeque<CachedEntry>, durable: Ticket) {
         if recent.iter().all(|entry| entry.ticket <= durable) {
-            self.forget(std::mem::take(recent).into_iter());
+            self.release(std::mem::take(recent).into_iter());
         }
     }
 
     /// Subtracts entries that were removed from a region's cache from the total size.
-    pub(crate) fn forget(&mut self, dropped: impl Iterator<Item = Recent>) {
+    pub(crate) fn release(&mut self, dropped: impl Iterator<Item = CachedEntry>) {
         self.data_bytes -= dropped.map(|recent| recent.data.len()).sum::<usize>();
     }
 
@@ -85,10 +85,10 @@ impl Cache {
             && *ticket <= durable
         {
             if let Some(region) = regions.get_mut(region)
-                && region.first_recent() == *index
-                && region.recent.front().is_some_and(|recent| recent.ticket == *ticket)
+                && region.first_cached() == *index
+                && region.cached.front().is_some_and(|recent| recent.ticket == *ticket)
             {
-                self.forget(region.recent.pop_front().into_iter());
+                self.release(region.cached.pop_front().into_iter());
             }
             self.queue.pop_front();
         }

@@ -1,4 +1,4 @@
-//! The on-disk format of segment files. See docs/formats.md for the byte layout.
+//! The on-disk format of segment files. See docs/internals/formats.md for the byte layout.
 //!
 //! A segment is a sequence of write groups. Each group consists of:
 //!
@@ -181,10 +181,10 @@ pub(crate) const REMOVE_BYTES: usize = 1 + 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DigestOp<'a> {
     /// Appends entries of one term, replacing all existing entries from index `first` onwards.
-    Entries { region: u64, first: u64, term: u64, sizes: Sizes<'a> },
+    Entries { region: u64, first: u64, term: u64, sizes: EntryDigests<'a> },
     /// Moves existing entries of one term, starting at index `first`, into this write group. Does
     /// not truncate the log.
-    Rewritten { region: u64, first: u64, term: u64, sizes: Sizes<'a> },
+    Rewritten { region: u64, first: u64, term: u64, sizes: EntryDigests<'a> },
     /// Sets the region's state.
     State { region: u64, state: &'a [u8] },
     /// Compacts the log up to and including `index`.
@@ -197,9 +197,9 @@ pub(crate) enum DigestOp<'a> {
 
 /// The encoded [`EntryDigest`]s of an entries operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Sizes<'a>(&'a [u8]);
+pub(crate) struct EntryDigests<'a>(&'a [u8]);
 
-impl Sizes<'_> {
+impl EntryDigests<'_> {
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = EntryDigest> {
         self.0.as_chunks::<ENTRY_DIGEST_BYTES>().0.iter().map(|&[a, b, c, d, e, f, g, h]| {
             EntryDigest {
@@ -282,7 +282,7 @@ pub(crate) fn read_op<'a>(reader: &mut Reader<'a>) -> Result<DigestOp<'a>, Decod
         ENTRIES | REWRITTEN => {
             let (first, term, count) = (reader.u64()?, reader.u64()?, reader.u32()?);
             let bytes = (count as usize).checked_mul(ENTRY_DIGEST_BYTES);
-            let sizes = Sizes(reader.take(bytes.ok_or(DecodeError::Truncated)?)?);
+            let sizes = EntryDigests(reader.take(bytes.ok_or(DecodeError::Truncated)?)?);
             if kind == ENTRIES {
                 DigestOp::Entries { region, first, term, sizes }
             } else {
@@ -380,22 +380,22 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_comes_back_and_every_flipped_bit_is_noticed() {
+    fn frame_round_trips_and_detects_every_bit_flip() {
         let bytes = frame().encode(b"a body of groups");
         let read = Frame::decode(&bytes).unwrap();
         assert_eq!(Frame { body_crc: 0, ..read }, frame());
         assert_eq!(read.body_crc, crc32c::crc32c_append(read.body_seed(), b"a body of groups"));
         assert_eq!(read.body_len(), 16);
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes;
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Frame::decode(&damaged), None, "flipped bit {bit} was not detected");
+            let mut corrupted = bytes;
+            corrupted[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Frame::decode(&corrupted), None, "flipped bit {bit} was not detected");
         }
         assert_eq!(Frame::decode(&bytes[..47]), None);
     }
 
     #[test]
-    fn a_body_fits_no_other_segment_and_no_other_place() {
+    fn body_checksum_depends_on_segment_and_position() {
         let seeds = [
             frame(),
             Frame { segment: 6, ..frame() },
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_comes_back_and_every_cut_is_noticed() {
+    fn digest_round_trips_and_detects_truncation() {
         let mut out = Vec::new();
         let sizes = [EntryDigest { len: 1, crc: 2 }, EntryDigest { len: 3, crc: 4 }];
         put_entries(&mut out, Origin::New, 1, 2, 3, sizes.into_iter());
@@ -421,12 +421,14 @@ mod tests {
         put_remove(&mut out, 11);
         let mut reader = Reader::new(&out);
         let mut ops = Vec::new();
-        let mut borders = vec![0];
+        let mut boundaries = vec![0];
         while reader.remaining() > 0 {
             ops.push(read_op(&mut reader).unwrap());
-            borders.push(out.len() - reader.remaining());
+            boundaries.push(out.len() - reader.remaining());
         }
-        let DigestOp::Entries { sizes: both, .. } = &ops[0] else { panic!("expected an entries operation, got {:?}", ops[0]) };
+        let DigestOp::Entries { sizes: both, .. } = &ops[0] else {
+            panic!("expected an entries operation, got {:?}", ops[0])
+        };
         assert_eq!(both.iter().collect::<Vec<_>>(), sizes);
         assert!(matches!(ops[1], DigestOp::Rewritten { region: 1, first: 2, term: 3, .. }));
         assert_eq!(
@@ -438,7 +440,7 @@ mod tests {
                 DigestOp::Remove { region: 11 },
             ]
         );
-        let lens: Vec<usize> = borders.windows(2).map(|pair| pair[1] - pair[0]).collect();
+        let lens: Vec<usize> = boundaries.windows(2).map(|pair| pair[1] - pair[0]).collect();
         assert_eq!(
             lens,
             [
@@ -450,20 +452,22 @@ mod tests {
                 REMOVE_BYTES
             ]
         );
-        for cut in (0..out.len()).filter(|cut| !borders.contains(cut)) {
-            let mut reader = Reader::new(&out[..cut]);
+        for truncated_len in
+            (0..out.len()).filter(|truncated_len| !boundaries.contains(truncated_len))
+        {
+            let mut reader = Reader::new(&out[..truncated_len]);
             let last = loop {
                 if let Err(error) = read_op(&mut reader) {
                     break error;
                 }
             };
-            assert_eq!(last, DecodeError::Truncated, "truncated to {cut} bytes");
+            assert_eq!(last, DecodeError::Truncated, "truncated to {truncated_len} bytes");
         }
         assert!(matches!(read_op(&mut Reader::new(&[9; 9])), Err(DecodeError::Invalid(_))));
     }
 
     #[test]
-    fn file_names_come_back_and_those_of_others_are_left_alone() {
+    fn file_names_round_trip_and_foreign_names_are_ignored() {
         assert_eq!(segment_file_name(12), "00000000000000000012.log");
         assert_eq!(parse_file_name(&segment_file_name(12)), Some(FileName::Segment(12)));
         assert_eq!(parse_file_name(&spare_file_name(3)), Some(FileName::Spare(3)));

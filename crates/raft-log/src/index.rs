@@ -8,7 +8,7 @@ use types::Bytes;
 
 use crate::{
     Error, Result,
-    cache::{Cache, Recent},
+    cache::{Cache, CachedEntry},
     log::{Bounds, Ticket},
     segments::{Location, Ordinal, RECORD_COST, Segments},
 };
@@ -22,7 +22,7 @@ pub(crate) struct Region {
     /// The total payload size of `entries`, in bytes.
     pub(crate) bytes: u64,
     /// The cached suffix of the region's entries.
-    pub(crate) recent: VecDeque<Recent>,
+    pub(crate) cached: VecDeque<CachedEntry>,
     pub(crate) state: Option<State>,
 }
 
@@ -52,8 +52,8 @@ impl State {
 
 impl Region {
     pub(crate) fn new(base: Base) -> Region {
-        let (entries, recent) = (VecDeque::new(), VecDeque::new());
-        Region { base, entries, bytes: 0, recent, state: None }
+        let (entries, cached) = (VecDeque::new(), VecDeque::new());
+        Region { base, entries, bytes: 0, cached, state: None }
     }
 
     pub(crate) fn bounds(&self) -> Bounds {
@@ -71,7 +71,7 @@ impl Region {
 
     /// Returns the index to compact to so that the longest suffix with at most `bytes` of payload
     /// remains.
-    pub(crate) fn before_last(&self, bytes: u64) -> u64 {
+    pub(crate) fn compact_index_for_size(&self, bytes: u64) -> u64 {
         let mut sum = 0;
         let fits = |location: &&Location| {
             sum += u64::from(location.len);
@@ -85,8 +85,8 @@ impl Region {
     }
 
     /// Returns the index of the first cached entry, or `last_index + 1` if none is cached.
-    pub(crate) fn first_recent(&self) -> u64 {
-        self.last_index() + 1 - self.recent.len() as u64
+    pub(crate) fn first_cached(&self) -> u64 {
+        self.last_index() + 1 - self.cached.len() as u64
     }
 
     /// Returns the disk location of the entry at `index`.
@@ -100,9 +100,9 @@ impl Region {
     }
 
     /// Returns the entry at `index` if it is cached.
-    pub(crate) fn recent(&self, index: u64) -> Option<&Recent> {
-        let position = index.checked_sub(self.first_recent())?;
-        self.recent.get(usize::try_from(position).ok()?)
+    pub(crate) fn cached_entry(&self, index: u64) -> Option<&CachedEntry> {
+        let position = index.checked_sub(self.first_cached())?;
+        self.cached.get(usize::try_from(position).ok()?)
     }
 
     fn position(&self, index: u64) -> Option<usize> {
@@ -111,7 +111,7 @@ impl Region {
 }
 
 /// Returns the total payload size of `entries`.
-fn sum<'a>(entries: impl Iterator<Item = &'a Location>) -> u64 {
+fn total_len<'a>(entries: impl Iterator<Item = &'a Location>) -> u64 {
     entries.map(|location| u64::from(location.len)).sum()
 }
 
@@ -134,13 +134,13 @@ pub(crate) struct NewEntry {
 impl Index {
     /// Creates `region` with base (0, 0), recorded in `segment`, if it does not exist. Returns
     /// whether it was created.
-    pub(crate) fn touch(&mut self, region: u64, segment: Ordinal) -> Created {
+    pub(crate) fn ensure_region(&mut self, region: u64, segment: Ordinal) -> Created {
         if self.regions.contains_key(&region) {
             return Created::No;
         }
         let new = Region::new(Base { index: 0, term: 0, segment });
         self.regions.insert(region, Box::new(new));
-        self.segments.hold_record(region, segment, RECORD_COST);
+        self.segments.retain_record(region, segment, RECORD_COST);
         Created::Yes
     }
 
@@ -157,31 +157,31 @@ impl Index {
         let region = regions.get_mut(&id).expect("region should have been created");
         let kept = (first - region.base.index - 1) as usize;
         if kept < region.entries.len() {
-            let kept_recent = first.saturating_sub(region.first_recent()) as usize;
-            cache.forget(region.recent.drain(kept_recent.min(region.recent.len())..));
-            region.bytes -= sum(region.entries.range(kept..));
+            let kept_cached = first.saturating_sub(region.first_cached()) as usize;
+            cache.release(region.cached.drain(kept_cached.min(region.cached.len())..));
+            region.bytes -= total_len(region.entries.range(kept..));
             segments.release_entries(id, region.entries.drain(kept..));
         }
         let mut index = first;
-        let Region { entries: there, bytes, recent, .. } = &mut **region;
+        let Region { entries: region_entries, bytes, cached: recent, .. } = &mut **region;
         let locations = entries.map(|NewEntry { location, kind, data }| {
-            there.push_back(location);
+            region_entries.push_back(location);
             *bytes += u64::from(location.len);
             cache.push(recent, ticket, (id, index), (kind, data));
             index += 1;
             location
         });
-        segments.hold_entries(id, locations);
+        segments.retain_entries(id, locations);
     }
 
     /// Discards the entries up to and including `base.index`, and sets the base.
     pub(crate) fn compact(&mut self, id: u64, base: Base) {
         let region = self.regions.get_mut(&id).expect("region should have been created");
-        let first_recent = region.first_recent();
+        let first_cached = region.first_cached();
         let dropped = (base.index - region.base.index) as usize;
-        let dropped_recent = (base.index + 1).saturating_sub(first_recent) as usize;
-        self.cache.forget(region.recent.drain(..dropped_recent.min(region.recent.len())));
-        region.bytes -= sum(region.entries.range(..dropped));
+        let dropped_cached = (base.index + 1).saturating_sub(first_cached) as usize;
+        self.cache.release(region.cached.drain(..dropped_cached.min(region.cached.len())));
+        region.bytes -= total_len(region.entries.range(..dropped));
         self.segments.release_entries(id, region.entries.drain(..dropped));
         shrink(&mut region.entries);
         self.move_base(id, base);
@@ -190,7 +190,7 @@ impl Index {
     /// Discards all entries and sets the base.
     pub(crate) fn reset(&mut self, id: u64, base: Base) {
         let region = self.regions.get_mut(&id).expect("region should have been created");
-        self.cache.forget(region.recent.drain(..));
+        self.cache.release(region.cached.drain(..));
         region.bytes = 0;
         self.segments.release_entries(id, region.entries.drain(..));
         self.move_base(id, base);
@@ -200,7 +200,7 @@ impl Index {
         let region = self.regions.get_mut(&id).expect("region should have been created");
         if region.base.segment != base.segment {
             self.segments.release_record(id, region.base.segment, RECORD_COST);
-            self.segments.hold_record(id, base.segment, RECORD_COST);
+            self.segments.retain_record(id, base.segment, RECORD_COST);
         }
         region.base = base;
     }
@@ -214,17 +214,17 @@ impl Index {
             if let Some((segment, cost)) = old {
                 self.segments.release_record(id, segment, cost);
             }
-            self.segments.hold_record(id, new.0, new.1);
+            self.segments.retain_record(id, new.0, new.1);
         }
     }
 
     /// Implements [`RaftLog::evict_cache`](super::RaftLog::evict_cache).
-    pub(crate) fn rest(&mut self, id: u64, durable: Ticket) {
+    pub(crate) fn evict_cache(&mut self, id: u64, durable: Ticket) {
         if let Some(region) = self.regions.get_mut(&id) {
-            self.cache.rest(&mut region.recent, durable);
+            self.cache.evict_region(&mut region.cached, durable);
             // Shrink only small buffers. A large one would be copied every time its region
             // hibernates.
-            if region.entries.capacity() <= SMALL {
+            if region.entries.capacity() <= SMALL_CAPACITY {
                 region.entries.shrink_to_fit();
             }
         }
@@ -232,7 +232,7 @@ impl Index {
 
     pub(crate) fn remove(&mut self, id: u64) {
         let Some(region) = self.regions.remove(&id) else { return };
-        self.cache.forget(region.recent.into_iter());
+        self.cache.release(region.cached.into_iter());
         self.segments.release_entries(id, region.entries.into_iter());
         self.segments.release_record(id, region.base.segment, RECORD_COST);
         if let Some(state) = &region.state {
@@ -246,18 +246,18 @@ impl Index {
         if let Some(location) = region.location_mut(index).filter(|location| *location == old) {
             *location = new;
             self.segments.release_entries(id, std::iter::once(*old));
-            self.segments.hold_entries(id, std::iter::once(new));
+            self.segments.retain_entries(id, std::iter::once(new));
         }
     }
 
     /// Inserts a region that was rebuilt during recovery.
     pub(crate) fn restore(&mut self, id: u64, mut region: Region) {
-        region.bytes = sum(region.entries.iter());
-        self.segments.hold_record(id, region.base.segment, RECORD_COST);
+        region.bytes = total_len(region.entries.iter());
+        self.segments.retain_record(id, region.base.segment, RECORD_COST);
         if let Some(state) = &region.state {
-            self.segments.hold_record(id, state.segment, state.cost());
+            self.segments.retain_record(id, state.segment, state.cost());
         }
-        self.segments.hold_entries(id, region.entries.iter().copied());
+        self.segments.retain_entries(id, region.entries.iter().copied());
         self.regions.insert(id, Box::new(region));
     }
 
@@ -282,12 +282,12 @@ impl Index {
 }
 
 /// The capacity up to which a region's location buffer is not shrunk after compaction.
-const SMALL: usize = 64;
+const SMALL_CAPACITY: usize = 64;
 
 /// Shrinks the buffer if it is less than a quarter full, so that a log that was once long releases
 /// its memory.
 fn shrink(entries: &mut VecDeque<Location>) {
-    if SMALL.max(4 * entries.len()) < entries.capacity() {
+    if SMALL_CAPACITY.max(4 * entries.len()) < entries.capacity() {
         entries.shrink_to(2 * entries.len());
     }
 }

@@ -25,7 +25,7 @@
 //! unknown region has an empty log with base (0, 0) and no state. The first operation that writes
 //! to a region creates it.
 //!
-//! See docs/formats.md for the on-disk format.
+//! See docs/internals/formats.md for the on-disk format.
 #![forbid(unsafe_code)]
 
 mod batch;

@@ -16,7 +16,7 @@ use crate::{
     index::Region,
     recovery,
     segments::{Location, SegmentFile, io_error},
-    state::{Prepared, State},
+    state::{PreparedBatch, State},
 };
 
 /// The sequence number of an appended batch. Tickets start at 1 each time the log is opened and
@@ -108,7 +108,7 @@ impl RaftLog {
     /// non-contiguous entries, `Compacted` for entries at or below the base, `Unavailable` for
     /// compaction past the last entry, or `TooLarge`. Returns `Failed` if the log is poisoned.
     pub fn append(&self, batch: LogBatch) -> Result<Ticket> {
-        let batch = Prepared::new(batch.operations);
+        let batch = PreparedBatch::new(batch.operations);
         let mut state = self.shared.state();
         // Check under the lock, so that no append is accepted after the writer has failed.
         self.shared.poison.check()?;
@@ -145,8 +145,8 @@ impl RaftLog {
         let (mut entries, reads) = {
             let mut state = self.shared.state();
             let region_log = state.index.find(region, &(low..high))?;
-            let (entries, missing) = in_memory(region_log, low, high, max_bytes);
-            let reads = plan(&missing, |location| {
+            let (entries, missing) = collect_cached(region_log, low, high, max_bytes);
+            let reads = plan_reads(&missing, |location| {
                 let file = state.index.segments.get(location.segment).file.clone();
                 file.expect("uncached entry should be on disk")
             });
@@ -172,8 +172,8 @@ impl RaftLog {
         if index == base_index {
             return Ok(base_term);
         }
-        let known = state.index.find(region, &(index..index.saturating_add(1)))?;
-        Ok(known.location(index).expect("index should be within the checked bounds").term)
+        let region_log = state.index.find(region, &(index..index.saturating_add(1)))?;
+        Ok(region_log.location(index).expect("index should be within the checked bounds").term)
     }
 
     /// Returns the bounds of a region's log, or `None` if the region is unknown.
@@ -182,9 +182,9 @@ impl RaftLog {
     }
 
     /// Evicts an idle region's entries from the cache, provided that all of them are durable.
-    pub fn rest(&self, region: u64) {
+    pub fn evict_cache(&self, region: u64) {
         let state = &mut *self.shared.state();
-        state.index.rest(region, state.durable);
+        state.index.evict_cache(region, state.durable);
     }
 
     /// Returns the total payload size of a region's entries, in bytes.
@@ -194,9 +194,9 @@ impl RaftLog {
 
     /// Returns the index to compact a region's log to so that at most `bytes` of payload remain.
     /// Takes time linear in the number of remaining entries.
-    pub fn before_last(&self, region: u64, bytes: u64) -> u64 {
+    pub fn compact_index_for_size(&self, region: u64, bytes: u64) -> u64 {
         let state = self.shared.state();
-        state.index.regions.get(&region).map_or(0, |region| region.before_last(bytes))
+        state.index.regions.get(&region).map_or(0, |region| region.compact_index_for_size(bytes))
     }
 
     /// Returns the region's latest state, or `None` if it has none.
@@ -244,7 +244,7 @@ impl fmt::Debug for RaftLog {
 }
 
 /// An uncached entry whose payload must be read from disk.
-struct Missing {
+struct UncachedEntry {
     /// The entry's position in the result vector.
     position: usize,
     location: Location,
@@ -252,12 +252,12 @@ struct Missing {
 
 /// Collects the entries in `low..high`, up to `max_bytes`. Uncached entries get a placeholder
 /// payload and are listed in the second return value.
-fn in_memory(
+fn collect_cached(
     region: &Region,
     low: u64,
     high: u64,
     max_bytes: usize,
-) -> (Vec<LogEntry>, Vec<Missing>) {
+) -> (Vec<LogEntry>, Vec<UncachedEntry>) {
     let mut entries = Vec::new();
     let mut missing = Vec::new();
     let mut cost = 0_usize;
@@ -267,10 +267,10 @@ fn in_memory(
         if max_bytes < cost && !entries.is_empty() {
             break;
         }
-        let (kind, data) = match region.recent(index) {
+        let (kind, data) = match region.cached_entry(index) {
             Some(recent) => (recent.kind, recent.data.clone()),
             None => {
-                missing.push(Missing { position: entries.len(), location });
+                missing.push(UncachedEntry { position: entries.len(), location });
                 (0, Bytes::new())
             }
         };
@@ -288,14 +288,17 @@ struct Read {
 }
 
 /// Coalesces the uncached entries into one read per contiguous byte range.
-fn plan(missing: &[Missing], file: impl Fn(&Location) -> Arc<SegmentFile>) -> Vec<Read> {
-    let side_by_side = |a: &Missing, b: &Missing| {
+fn plan_reads(
+    missing: &[UncachedEntry],
+    file: impl Fn(&Location) -> Arc<SegmentFile>,
+) -> Vec<Read> {
+    let is_adjacent = |a: &UncachedEntry, b: &UncachedEntry| {
         a.position + 1 == b.position
             && a.location.segment == b.location.segment
             && end(&a.location) == u64::from(b.location.offset)
     };
     missing
-        .chunk_by(side_by_side)
+        .chunk_by(is_adjacent)
         .map(|run| Read {
             file: file(&run[0].location),
             first: run[0].position,
@@ -338,5 +341,5 @@ pub(crate) fn verify(
         return Ok(());
     }
     let detail = format!("checksum mismatch for entry {index} of region {region}");
-    Err(file.damaged(u64::from(location.offset), &detail))
+    Err(file.corruption_error(u64::from(location.offset), &detail))
 }

@@ -50,16 +50,16 @@ pub(crate) struct Spares {
     next_number: u64,
     /// Whether preallocation failed because the disk was full. It is not retried until the next
     /// segment is opened.
-    refused: bool,
+    is_disk_full: bool,
 }
 
 impl Spares {
     pub(crate) fn new(ready: Vec<PathBuf>, next_number: u64) -> Spares {
-        Spares { ready, preparing: None, next_number, refused: false }
+        Spares { ready, preparing: None, next_number, is_disk_full: false }
     }
 
     pub(crate) fn take(&mut self) -> Option<PathBuf> {
-        self.refused = false;
+        self.is_disk_full = false;
         self.ready.pop()
     }
 
@@ -95,10 +95,10 @@ impl RaftLogWriter {
 
     fn step(&mut self, budget_bytes: u64) -> engine::Result<Maintenance> {
         match self.next_task() {
-            Some(Task::Finish) => self.finish_oldest_full()?,
-            Some(Task::Announce) => self.announce()?,
+            Some(Task::Seal) => self.seal_oldest_full()?,
+            Some(Task::MarkObsolete) => self.mark_obsolete()?,
             Some(Task::Free) => self.free()?,
-            Some(Task::Prepare) => self.prepare(budget_bytes)?,
+            Some(Task::Preallocate) => self.preallocate(budget_bytes)?,
             Some(Task::Rewrite) => self.rewrite(budget_bytes)?,
             None => {}
         }
@@ -108,19 +108,19 @@ impl RaftLogWriter {
 
     fn next_task(&self) -> Option<Task> {
         if !self.full.is_empty() {
-            return Some(Task::Finish);
+            return Some(Task::Seal);
         }
         let state = self.shared.state();
         if let Some(front) = self.oldest_sealed(&state) {
             if front.name < self.durable_oldest {
                 return Some(Task::Free);
             }
-            if front.held.is_empty() {
-                return Some(Task::Announce);
+            if front.live.is_empty() {
+                return Some(Task::MarkObsolete);
             }
         }
         if self.needs_spare() {
-            return Some(Task::Prepare);
+            return Some(Task::Preallocate);
         }
         let mostly_dead = state.index.segments.live_bytes() <= state.index.segments.capacity() / 2;
         (mostly_dead && self.is_too_large(&state)).then_some(Task::Rewrite)
@@ -129,11 +129,11 @@ impl RaftLogWriter {
     /// Returns the oldest segment if it is sealed.
     fn oldest_sealed<'a>(&self, state: &'a State) -> Option<&'a Segment> {
         let (_, front) = state.index.segments.front()?;
-        (front.name < self.first_unfinished(state)).then_some(front)
+        (front.name < self.first_unsealed(state)).then_some(front)
     }
 
     /// Returns the name of the first segment that is not sealed yet.
-    fn first_unfinished(&self, state: &State) -> u64 {
+    fn first_unsealed(&self, state: &State) -> u64 {
         match self.full.front().or(self.open.as_ref()) {
             Some(segment) => segment.name,
             None => {
@@ -150,16 +150,16 @@ impl RaftLogWriter {
     }
 
     /// Durably records the oldest live segment, so that all earlier segments can be freed.
-    fn announce(&mut self) -> engine::Result<()> {
+    fn mark_obsolete(&mut self) -> engine::Result<()> {
         {
             let mut state = self.shared.state();
             let state = &mut *state;
-            let unfinished = self.first_unfinished(state);
+            let unsealed = self.first_unsealed(state);
             let segments = &mut state.index.segments;
-            let needed = segments.iter().find(|segment| !segment.held.is_empty());
-            state.oldest = needed.map_or(unfinished, |segment| segment.name.min(unfinished));
+            let needed = segments.iter().find(|segment| !segment.live.is_empty());
+            state.oldest = needed.map_or(unsealed, |segment| segment.name.min(unsealed));
             if state.pending.is_empty() {
-                state.pending.room(Size::default(), segments);
+                state.pending.reserve(Size::default(), segments);
             }
         }
         self.write_pending()?;
@@ -172,14 +172,14 @@ impl RaftLogWriter {
         let Some(Segment { capacity, file: Some(file), .. }) = freed else { return Ok(()) };
         let shared = self.shared.clone();
         let options = &shared.options;
-        let wanted = capacity == options.segment_bytes
+        let can_recycle = capacity == options.segment_bytes
             && self.spares.ready.len() < options.spares_max
             && file.len()? == u64::from(capacity);
         let path = file.path.clone();
         // Do not recycle a file that a reader still has open, or the reader could see another
         // segment's data.
-        let unread = Arc::into_inner(file).is_some();
-        if wanted && unread {
+        let has_no_readers = Arc::into_inner(file).is_some();
+        if can_recycle && has_no_readers {
             let spare = self.spares.next_path(&shared);
             let renamed = shared.fs.rename(&path, &spare);
             renamed.map_err(|error| io_error("recycling of a raft log segment", &path, error))?;
@@ -189,21 +189,21 @@ impl RaftLogWriter {
         }
         // No directory fsync is needed. If a crash restores the old name, recovery frees the file
         // again. A recycled spare is not written to until its new segment name is durable.
-        self.note_spares();
+        self.update_spare_count();
         Ok(())
     }
 
     fn needs_spare(&self) -> bool {
-        let Spares { ready, refused, .. } = &self.spares;
+        let Spares { ready, is_disk_full, .. } = &self.spares;
         let half_full = |open: &OpenSegment| open.capacity / 2 <= open.end;
         ready.is_empty()
-            && !refused
+            && !is_disk_full
             && 0 < self.shared.options.spares_max
             && self.open.as_ref().is_some_and(half_full)
     }
 
     /// Zero-fills up to `budget_bytes` of a spare, creating the file if none is in progress.
-    fn prepare(&mut self, budget_bytes: u64) -> engine::Result<()> {
+    fn preallocate(&mut self, budget_bytes: u64) -> engine::Result<()> {
         let shared = self.shared.clone();
         let (file, done) = match self.spares.preparing.take() {
             Some(preparing) => preparing,
@@ -215,32 +215,32 @@ impl RaftLogWriter {
             Ok(()) if end < size => self.spares.preparing = Some((file, end)),
             Ok(()) => self.spares.ready.push(file.path),
             Err(error) if is_full(&error) => {
-                self.spares.refused = true;
+                self.spares.is_disk_full = true;
                 remove(&shared, &file.path)?;
             }
             Err(error) => return Err(error),
         }
         self.shared.state().statistics.zeroed_bytes += end - done;
-        self.note_spares();
+        self.update_spare_count();
         Ok(())
     }
 
-    fn note_spares(&self) {
+    fn update_spare_count(&self) {
         self.shared.state().statistics.spares = self.spares.len();
     }
 
     /// Rewrites a chunk of the oldest segment's live data to the end of the log.
     fn rewrite(&mut self, budget_bytes: u64) -> engine::Result<()> {
-        let piece_max = u64::from(self.shared.options.segment_bytes) / 4;
-        let budget = budget_bytes.clamp(REWRITE_BYTES_MIN.min(piece_max), piece_max);
-        let (ordinal, file, wanted) = {
+        let chunk_max = u64::from(self.shared.options.segment_bytes) / 4;
+        let budget = budget_bytes.clamp(REWRITE_BYTES_MIN.min(chunk_max), chunk_max);
+        let (ordinal, file, selected) = {
             let state = self.shared.state();
             let Some((ordinal, segment)) = state.index.segments.front() else { return Ok(()) };
             let Some(file) = segment.file.clone() else { return Ok(()) };
-            (ordinal, file, wanted(&state, ordinal, segment, budget))
+            (ordinal, file, select_live_entries(&state, ordinal, segment, budget))
         };
-        let mut read = Vec::with_capacity(wanted.len());
-        for (region, entries) in wanted {
+        let mut read = Vec::with_capacity(selected.len());
+        for (region, entries) in selected {
             let entries = entries.into_iter().map(|entry| read_entry(&file, region, entry));
             read.push((region, entries.collect::<engine::Result<Vec<Rewrite>>>()?));
         }
@@ -263,46 +263,46 @@ impl RaftLogWriter {
 /// A maintenance task. The variants are in priority order.
 enum Task {
     /// Writes the footer of a full segment.
-    Finish,
+    Seal,
     /// Durably marks the oldest segment as obsolete.
-    Announce,
+    MarkObsolete,
     /// Recycles or deletes an obsolete segment.
     Free,
     /// Zero-fills a spare.
-    Prepare,
+    Preallocate,
     /// Rewrites live data from the oldest segment.
     Rewrite,
 }
 
 /// Selects about `budget` bytes of live entries from `segment` for rewriting, grouped by region.
-fn wanted(
+fn select_live_entries(
     state: &State,
     ordinal: Ordinal,
     segment: &Segment,
     mut budget: u64,
 ) -> Vec<(u64, Vec<(u64, Location)>)> {
-    let mut wanted = Vec::new();
-    for (&id, held) in &segment.held {
-        if budget == 0 && !wanted.is_empty() {
+    let mut selected = Vec::new();
+    for (&id, live_data) in &segment.live {
+        if budget == 0 && !selected.is_empty() {
             break;
         }
-        budget = budget.saturating_sub(held.records * RECORD_COST);
+        budget = budget.saturating_sub(live_data.records * RECORD_COST);
         let region: &Region = &state.index.regions[&id];
-        let there = (region.base.index + 1..)
+        let live = (region.base.index + 1..)
             .zip(&region.entries)
             .filter(|(_, location)| location.segment == ordinal)
-            .take(held.entries as usize);
+            .take(live_data.entries as usize);
         let mut entries = Vec::new();
-        for (index, location) in there {
+        for (index, location) in live {
             if budget == 0 && !entries.is_empty() {
                 break;
             }
             budget = budget.saturating_sub(location.cost());
             entries.push((index, *location));
         }
-        wanted.push((id, entries));
+        selected.push((id, entries));
     }
-    wanted
+    selected
 }
 
 fn read_entry(

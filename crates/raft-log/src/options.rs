@@ -40,21 +40,21 @@ impl Options {
     /// Returns options for a disk of `capacity` bytes, where 0 means unknown. On a small disk,
     /// `purge_bytes` is reduced to an eighth of the capacity.
     pub fn on_disk(capacity: u64) -> Options {
-        let most = Options::default();
+        let defaults = Options::default();
         match capacity / 8 {
-            0 => most,
-            share if most.purge_bytes <= share => most,
-            share => most.of(share),
+            0 => defaults,
+            share if defaults.purge_bytes <= share => defaults,
+            share => defaults.with_purge_bytes(share),
         }
     }
 
     /// Returns options for a log on an in-memory file system.
     pub fn in_memory() -> Options {
-        Options { spares_max: 0, grow_bytes: 0, ..Options::default().of(32 << 20) }
+        Options { spares_max: 0, grow_bytes: 0, ..Options::default().with_purge_bytes(32 << 20) }
     }
 
     /// Sets `purge_bytes` and scales the segment size to match.
-    fn of(self, purge_bytes: u64) -> Options {
+    fn with_purge_bytes(self, purge_bytes: u64) -> Options {
         let segment = (purge_bytes / SEGMENTS).clamp(1 << 20, u64::from(self.segment_bytes));
         Options { purge_bytes, segment_bytes: segment as u32, ..self }
     }
@@ -92,9 +92,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_small_where_there_is_little_room() {
+    fn options_scale_down_on_small_disks() {
         let sizes = |options: Options| (options.purge_bytes >> 20, options.segment_bytes >> 20);
-        assert_eq!(sizes(Options::on_disk(0)), (512, 64), "unknown capacity should use the defaults");
+        assert_eq!(
+            sizes(Options::on_disk(0)),
+            (512, 64),
+            "unknown capacity should use the defaults"
+        );
         assert_eq!(sizes(Options::on_disk(4 << 30)), (512, 64));
         assert_eq!(sizes(Options::on_disk(1 << 30)), (128, 16));
         assert_eq!(sizes(Options::on_disk(32 << 20)), (4, 1));

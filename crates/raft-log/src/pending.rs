@@ -19,7 +19,7 @@ pub(crate) const BATCH_BYTES_MAX: u64 = 1 << 30;
 
 /// A set of batches that is persisted with one write and one fsync.
 #[derive(Debug)]
-pub(crate) struct Group {
+pub(crate) struct WriteGroup {
     pub(crate) segment: Ordinal,
     pub(crate) segment_name: u64,
     pub(crate) capacity: u32,
@@ -32,7 +32,7 @@ pub(crate) struct Group {
     pub(crate) digest: Vec<u8>,
 }
 
-impl Group {
+impl WriteGroup {
     /// Returns the file offset that the next entry added to the blob will have.
     pub(crate) fn next_offset(&self) -> u32 {
         self.offset + FRAME_BYTES as u32 + self.blob_len
@@ -97,7 +97,7 @@ pub(crate) struct Pending {
     tail: Option<Tail>,
     /// The sequence number of the next write group.
     next_number: u64,
-    groups: Vec<Group>,
+    groups: Vec<WriteGroup>,
     /// Whether the last of `groups` still accepts more data.
     is_open: bool,
     /// The ticket of the most recently appended batch.
@@ -127,20 +127,20 @@ impl Pending {
 
     /// Returns a write group with space for `size`, starting a new group or segment if necessary.
     /// `size` must have passed [`Pending::check`].
-    pub(crate) fn room(&mut self, size: Size, segments: &mut Segments) -> &mut Group {
+    pub(crate) fn reserve(&mut self, size: Size, segments: &mut Segments) -> &mut WriteGroup {
         if !self.fits(size) {
             self.close();
             let capacity = u64::from(self.segment_bytes).max(size.segment());
             let capacity = u32::try_from(capacity).expect("segment capacity should fit in u32");
             let name = self.next_number;
             let segment =
-                segments.push(Segment { name, capacity, file: None, held: Default::default() });
+                segments.push(Segment { name, capacity, file: None, live: Default::default() });
             self.tail = Some(Tail { segment, name, capacity, offset: 0, footer: 0 });
         }
         if !self.is_open {
             let Tail { segment, name, capacity, offset, .. } =
                 self.tail.expect("active segment should exist");
-            self.groups.push(Group {
+            self.groups.push(WriteGroup {
                 segment,
                 segment_name: name,
                 capacity,
@@ -165,7 +165,7 @@ impl Pending {
     }
 
     fn open_size(&self) -> Option<Size> {
-        self.groups.last().filter(|_| self.is_open).map(Group::size)
+        self.groups.last().filter(|_| self.is_open).map(WriteGroup::size)
     }
 
     /// Closes the open write group and advances the append position past it.
@@ -187,7 +187,7 @@ impl Pending {
     }
 
     /// Takes all pending write groups. They cover all batches up to `ticket`.
-    pub(crate) fn take(&mut self) -> Vec<Group> {
+    pub(crate) fn take(&mut self) -> Vec<WriteGroup> {
         self.close();
         std::mem::take(&mut self.groups)
     }

@@ -52,7 +52,8 @@ fn check(options: &Options, dir: &Path) -> engine::Result<()> {
     let segment_bytes = options.segment_bytes;
     if segment_bytes < SEGMENT_BYTES_MIN || BATCH_BYTES_MAX < u64::from(segment_bytes) {
         let detail = format!(
-            "cannot hold a raft log with segments of {segment_bytes} bytes: choose a size from {SEGMENT_BYTES_MIN} to {BATCH_BYTES_MAX}"
+            "cannot hold a raft log with segments of {segment_bytes} bytes: choose a size from \
+             {SEGMENT_BYTES_MIN} to {BATCH_BYTES_MAX}"
         );
         return Err(Error::Mismatch { path: dir.to_owned(), detail });
     }
@@ -84,7 +85,7 @@ impl Files {
 }
 
 /// A segment file being recovered.
-struct Found {
+struct RecoveredSegment {
     name: u64,
     /// The name of the following segment, if any.
     next: Option<u64>,
@@ -97,7 +98,7 @@ struct Recovery<'a> {
     fs: &'a dyn Fs,
     dir: &'a Path,
     /// The segments, oldest first. After `read_end`, only live segments remain.
-    segments: Vec<Found>,
+    segments: Vec<RecoveredSegment>,
     /// Obsolete segments that have not been deleted yet.
     freed: Vec<SegmentFile>,
 }
@@ -108,7 +109,7 @@ impl<'a> Recovery<'a> {
         for (position, &name) in files.segments.iter().enumerate() {
             let file = SegmentFile::open(fs, dir.join(format::segment_file_name(name)))?;
             let next = files.segments.get(position + 1).copied();
-            segments.push(Found { name, next, file, contents: None });
+            segments.push(RecoveredSegment { name, next, file, contents: None });
         }
         Ok(Recovery { fs, dir, segments, freed: Vec::new() })
     }
@@ -117,12 +118,12 @@ impl<'a> Recovery<'a> {
     /// segment. Moves all earlier segments to `freed`.
     fn read_end(&mut self) -> engine::Result<()> {
         let mut oldest = None;
-        for found in self.segments.iter_mut().rev() {
-            let contents = scan::read(&found.file, found.name, found.next)?;
+        for segment in self.segments.iter_mut().rev() {
+            let contents = scan::read(&segment.file, segment.name, segment.next)?;
             let last = contents.last;
-            found.contents = Some(contents);
+            segment.contents = Some(contents);
             if let Some(last) = last {
-                oldest = Some((last.oldest, last.offset, found.name));
+                oldest = Some((last.oldest, last.offset, segment.name));
                 break;
             }
         }
@@ -133,12 +134,15 @@ impl<'a> Recovery<'a> {
             return if first.name == 1 { Ok(()) } else { Err(self.missing(1, first.name)) };
         };
         if name < oldest {
-            let said_by = self.segments.iter().find(|found| found.name == name);
-            let file = &said_by.expect("segment should have been scanned").file;
-            return Err(file.damaged(offset, format!("oldest live segment {oldest} is newer than this segment")));
+            let last_segment = self.segments.iter().find(|segment| segment.name == name);
+            let file = &last_segment.expect("segment should have been scanned").file;
+            return Err(file.corruption_error(
+                offset,
+                format!("oldest live segment {oldest} is newer than this segment"),
+            ));
         }
-        let counts = self.segments.partition_point(|found| found.name < oldest);
-        self.freed = self.segments.drain(..counts).map(|found| found.file).collect();
+        let obsolete_count = self.segments.partition_point(|segment| segment.name < oldest);
+        self.freed = self.segments.drain(..obsolete_count).map(|segment| segment.file).collect();
         match self.segments.first() {
             Some(first) if first.name == oldest => Ok(()),
             Some(first) => Err(self.missing(oldest, first.name)),
@@ -153,19 +157,22 @@ impl<'a> Recovery<'a> {
 
     fn replay(&mut self) -> engine::Result<BTreeMap<u64, Region>> {
         let mut replay = Replay::default();
-        for (ordinal, found) in (0..).zip(&mut self.segments) {
+        for (ordinal, segment) in (0..).zip(&mut self.segments) {
             let read;
-            let contents = match &found.contents {
+            let contents = match &segment.contents {
                 Some(contents) => contents,
                 None => {
-                    read = scan::read(&found.file, found.name, found.next)?;
+                    read = scan::read(&segment.file, segment.name, segment.next)?;
                     &read
                 }
             };
             for group in contents.groups() {
-                let group = group.map_err(|error| found.file.damaged(contents.end, error))?;
+                let group =
+                    group.map_err(|error| segment.file.corruption_error(contents.end, error))?;
                 let applied = replay.apply(ordinal, &group);
-                applied.map_err(|detail| found.file.damaged(u64::from(group.offset), detail))?;
+                applied.map_err(|detail| {
+                    segment.file.corruption_error(u64::from(group.offset), detail)
+                })?;
             }
         }
         replay.finish().map_err(|detail| Error::Corrupt {
@@ -180,28 +187,31 @@ impl<'a> Recovery<'a> {
     /// Another fsync is not guaranteed to flush it, so it must be written again. Only the last
     /// write group needs this, because every earlier group was fsynced before the next was written.
     fn make_durable(&self, options: &Options) -> engine::Result<()> {
-        let Some(Found { file, contents: Some(contents), .. }) = self.segments.last() else {
+        let Some(RecoveredSegment { file, contents: Some(contents), .. }) = self.segments.last()
+        else {
             // The log is new. Fsync the parent directory so that the log directory survives a
             // crash.
             let parent = self.dir.parent().unwrap_or(Path::new(""));
             let synced = self.fs.sync_dir(parent);
-            return synced.map_err(|error| io_error("fsync of the raft log's parent directory", parent, error));
+            return synced.map_err(|error| {
+                io_error("fsync of the raft log's parent directory", parent, error)
+            });
         };
         let Contents { end, last, torn_bytes, .. } = contents;
         let mut at = last.map_or(*end, |last| last.offset);
-        let mut piece = Vec::new();
+        let mut chunk = Vec::new();
         while at < *end {
-            piece.resize((end - at).min(COPY_BYTES) as usize, 0);
-            file.read(&mut piece, at)?;
-            file.write(&piece, at)?;
-            at += piece.len() as u64;
+            chunk.resize((end - at).min(COPY_BYTES) as usize, 0);
+            file.read(&mut chunk, at)?;
+            file.write(&chunk, at)?;
+            at += chunk.len() as u64;
         }
         let torn_end = end + torn_bytes;
         while at < torn_end {
-            piece.clear();
-            piece.resize((torn_end - at).min(COPY_BYTES) as usize, 0);
-            file.write(&piece, at)?;
-            at += piece.len() as u64;
+            chunk.clear();
+            chunk.resize((torn_end - at).min(COPY_BYTES) as usize, 0);
+            file.write(&chunk, at)?;
+            at += chunk.len() as u64;
         }
         let len = file.len()?;
         if len == *end || len < u64::from(options.segment_bytes) {
@@ -234,8 +244,8 @@ impl<'a> Recovery<'a> {
     ) -> engine::Result<(State, Option<OpenSegment>)> {
         let oldest = self.segments.first().map_or(1, |first| first.name);
         let mut segments = Segments::default();
-        let mut end = End { next_number: 1, tail: None, open: None };
-        for Found { name, next, file, contents } in self.segments {
+        let mut end = AppendPosition { next_number: 1, tail: None, open: None };
+        for RecoveredSegment { name, next, file, contents } in self.segments {
             let len = file.len()?;
             let file = Arc::new(file);
             let mut capacity = len;
@@ -245,12 +255,14 @@ impl<'a> Recovery<'a> {
                 let footer = (contents.groups.len() + format::FRAME_BYTES) as u64;
                 capacity = len.max(u64::from(options.segment_bytes)).max(contents.end + footer);
             }
-            let capacity = u32::try_from(capacity)
-                .map_err(|_| file.damaged(0, format!("segment size of {len} bytes exceeds the maximum")))?;
+            let capacity = u32::try_from(capacity).map_err(|_| {
+                file.corruption_error(0, format!("segment size of {len} bytes exceeds the maximum"))
+            })?;
             let held = Default::default();
-            let ordinal = segments.push(Segment { name, capacity, file: Some(file.clone()), held });
+            let ordinal =
+                segments.push(Segment { name, capacity, file: Some(file.clone()), live: held });
             if let (None, Some(contents)) = (next, contents) {
-                end = End::new(ordinal, name, (len as u32, capacity), file, contents);
+                end = AppendPosition::new(ordinal, name, (len as u32, capacity), file, contents);
             }
         }
         let cache = Cache::new(options.cache_bytes);
@@ -270,21 +282,21 @@ impl<'a> Recovery<'a> {
 }
 
 /// The position at which appends resume after recovery.
-struct End {
+struct AppendPosition {
     next_number: u64,
     tail: Option<Tail>,
     open: Option<OpenSegment>,
 }
 
-impl End {
+impl AppendPosition {
     /// Returns the position just after the last write group of the given segment.
     fn new(
         segment: Ordinal,
         name: u64,
-        (reach, capacity): (u32, u32),
+        (allocated, capacity): (u32, u32),
         file: Arc<SegmentFile>,
         contents: Contents,
-    ) -> End {
+    ) -> AppendPosition {
         let next_number = contents.last.map_or(name, |last| last.number + 1);
         let Contents { groups: footer, end: offset, .. } = contents;
         let tail = Tail { segment, name, capacity, offset, footer: footer.len() as u64 };
@@ -294,11 +306,11 @@ impl End {
             capacity,
             file,
             end: offset as u32,
-            reach,
+            allocated,
             last_number: next_number - 1,
             footer,
         };
-        End { next_number, tail: Some(tail), open: Some(open) }
+        AppendPosition { next_number, tail: Some(tail), open: Some(open) }
     }
 }
 
@@ -317,7 +329,9 @@ fn keep_spares(
             ready.push(spare.path);
         } else {
             let removed = fs.remove(&spare.path);
-            removed.map_err(|error| io_error("removal of a raft log spare file", &spare.path, error))?;
+            removed.map_err(|error| {
+                io_error("removal of a raft log spare file", &spare.path, error)
+            })?;
         }
     }
     Ok(Spares::new(ready, files.spares.last().copied().unwrap_or(0)))

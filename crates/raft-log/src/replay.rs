@@ -18,12 +18,12 @@ use crate::{
 /// The state built from the operations replayed so far.
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
-    regions: BTreeMap<u64, Partial>,
+    regions: BTreeMap<u64, PartialRegion>,
 }
 
 /// A partially replayed region, which may still have holes or lack a base.
 #[derive(Debug, Default)]
-struct Partial {
+struct PartialRegion {
     base: Option<Base>,
     /// The log index of the first element of `slots`.
     first: u64,
@@ -106,7 +106,7 @@ impl Replay {
         }
     }
 
-    fn region(&mut self, region: u64) -> &mut Partial {
+    fn region(&mut self, region: u64) -> &mut PartialRegion {
         self.regions.entry(region).or_default()
     }
 
@@ -115,7 +115,7 @@ impl Replay {
     /// # Errors
     /// Returns a description of what is missing if any region is incomplete.
     pub(crate) fn finish(self) -> Result<BTreeMap<u64, Region>, String> {
-        let finish = |(id, partial): (u64, Partial)| {
+        let finish = |(id, partial): (u64, PartialRegion)| {
             let region = partial.finish().map_err(|detail| format!("region {id}: {detail}"))?;
             Ok((id, region))
         };
@@ -123,7 +123,7 @@ impl Replay {
     }
 }
 
-impl Partial {
+impl PartialRegion {
     fn end(&self) -> u64 {
         self.first + self.slots.len() as u64
     }
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_take_the_place_of_what_is_there() {
+    fn new_entries_replace_existing_suffix() {
         let regions = replay(&[
             &|out| format::put_reset(out, 1, 10, 2),
             &|out| entries(Origin::New, 11, 5, out),
@@ -231,11 +231,15 @@ mod tests {
         let region = &regions[&1];
         assert_eq!(region.base, Base { index: 11, term: 3, segment: 3 });
         assert_eq!(segments(region), [1, 2]);
-        assert_eq!(region.entries[0].offset, 100 + 48 + 8, "entry 12 should be the second entry of its write group");
+        assert_eq!(
+            region.entries[0].offset,
+            100 + 48 + 8,
+            "entry 12 should be the second entry of its write group"
+        );
     }
 
     #[test]
-    fn rewritten_entries_fill_holes_and_truncate_nothing() {
+    fn rewritten_entries_fill_holes_without_truncating() {
         let regions = replay(&[
             &|out| entries(Origin::New, 7, 2, out),
             &|out| entries(Origin::Rewritten, 1, 2, out),
@@ -248,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn replay_errors_describe_the_inconsistency() {
         let missing = |groups: &[Write<'_>]| replay(groups).unwrap_err();
         assert_eq!(
             missing(&[&|out| entries(Origin::New, 7, 2, out)]),
@@ -288,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_is_removed_leaves_nothing() {
+    fn removed_region_leaves_no_state() {
         let regions = replay(&[
             &|out| format::put_reset(out, 1, 5, 5),
             &|out| format::put_state(out, 1, b"old"),

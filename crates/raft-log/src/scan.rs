@@ -54,14 +54,19 @@ impl Contents {
 pub(crate) fn read(file: &SegmentFile, name: u64, next: Option<u64>) -> Result<Contents> {
     let len = file.len()?;
     if u64::from(u32::MAX) < len {
-        return Err(file.damaged(0, format!("segment size of {len} bytes exceeds the maximum")));
+        return Err(
+            file.corruption_error(0, format!("segment size of {len} bytes exceeds the maximum"))
+        );
     }
     let footer = footer_frame(file, name, len)?;
     let Some(next) = next else {
         // A footer is written only after the next segment's file name is durable, so the last
         // segment cannot have one.
         return match footer {
-            Some(_) => Err(file.damaged(len, "segment is sealed, but the next segment is missing")),
+            Some(_) => {
+                Err(file
+                    .corruption_error(len, "segment is sealed, but the next segment is missing"))
+            }
             None => Scan::new(file, name, len).run(None),
         };
     };
@@ -102,7 +107,7 @@ fn read_footer(file: &SegmentFile, len: u64, frame: &Frame) -> Result<Option<Con
     let mut contents = Contents { groups, end: u64::from(frame.offset), last: None, torn_bytes: 0 };
     let mut last = None;
     for group in contents.groups() {
-        last = Some(group.map_err(|error| file.damaged(len, error))?.offset);
+        last = Some(group.map_err(|error| file.corruption_error(len, error))?.offset);
     }
     contents.last = last.map(|offset| LastGroup {
         number: frame.number,
@@ -136,11 +141,11 @@ struct Scan<'a> {
 }
 
 /// The result of reading at an offset where a write group is expected.
-enum Found {
+enum ScanResult {
     Group(Frame, Vec<u8>),
     /// No valid group was found. Contains the reason and the length claimed by the frame, or 0 if
     /// there is no frame.
-    Bad(&'static str, u64),
+    Invalid(&'static str, u64),
 }
 
 impl<'a> Scan<'a> {
@@ -152,28 +157,34 @@ impl<'a> Scan<'a> {
     fn run(mut self, last_number: Option<u64>) -> Result<Contents> {
         let mut contents = Contents::default();
         let mut number = self.name;
-        let (why, claimed) = loop {
+        let (reason, claimed) = loop {
             match self.group(contents.end, number)? {
-                Found::Group(frame, digest) => {
+                ScanResult::Group(frame, digest) => {
                     put_footer_group(&mut contents.groups, frame.offset, &digest);
                     let (offset, oldest) = (contents.end, frame.oldest);
                     contents.last = Some(LastGroup { number, offset, oldest });
                     contents.end += FRAME_BYTES as u64 + frame.body_len();
                     number += 1;
                 }
-                Found::Bad(why, claimed) => break (why, claimed),
+                ScanResult::Invalid(reason, claimed) => break (reason, claimed),
             }
         };
         match last_number {
             Some(last) if last + 1 == number => {}
             Some(last) => {
-                let detail = format!("{why}, but this segment should end with durable write group {last}");
-                return Err(self.file.damaged(contents.end, detail));
+                let detail = format!(
+                    "{reason}, but this segment should end with durable write group {last}"
+                );
+                return Err(self.file.corruption_error(contents.end, detail));
             }
             None => {
-                if let Some(witness) = self.group_behind(contents.end + claimed.max(ALIGNMENT))? {
-                    let detail = format!("{why}, but a later write group exists at offset {witness}");
-                    return Err(self.file.damaged(contents.end, detail));
+                if let Some(later_offset) =
+                    self.find_next_group(contents.end + claimed.max(ALIGNMENT))?
+                {
+                    let detail = format!(
+                        "{reason}, but a later write group exists at offset {later_offset}"
+                    );
+                    return Err(self.file.corruption_error(contents.end, detail));
                 }
                 contents.torn_bytes = self.torn_bytes(contents.end, claimed)?;
             }
@@ -181,18 +192,21 @@ impl<'a> Scan<'a> {
         Ok(contents)
     }
 
-    fn group(&mut self, offset: u64, number: u64) -> Result<Found> {
+    fn group(&mut self, offset: u64, number: u64) -> Result<ScanResult> {
         let Some(frame) = self.frame(offset)? else {
-            return Ok(Found::Bad("no valid write group header", 0));
+            return Ok(ScanResult::Invalid("no valid write group header", 0));
         };
         let end = offset + FRAME_BYTES as u64 + frame.body_len();
         if frame.number != number {
             let found = frame.number;
             let detail = format!("found write group {found}, expected write group {number}");
-            return Err(self.file.damaged(offset, detail));
+            return Err(self.file.corruption_error(offset, detail));
         }
         if self.len < end {
-            return Ok(Found::Bad("write group extends past the end of the file", end - offset));
+            return Ok(ScanResult::Invalid(
+                "write group extends past the end of the file",
+                end - offset,
+            ));
         }
         let mut crc = frame.body_seed();
         let mut digest = Vec::new();
@@ -203,15 +217,15 @@ impl<'a> Scan<'a> {
             let bytes = self.bytes(at, end - at)?;
             crc = crc32c::crc32c_append(crc, bytes);
             // Copy the part of the digest that overlaps this chunk.
-            let within = |place: u64| place.clamp(at, at + bytes.len() as u64) - at;
+            let within = |file_offset: u64| file_offset.clamp(at, at + bytes.len() as u64) - at;
             let part = within(digest_start) as usize..within(digest_end) as usize;
             digest.extend_from_slice(&bytes[part]);
             at += bytes.len() as u64;
         }
         if crc != frame.body_crc {
-            return Ok(Found::Bad("write group checksum mismatch", end - offset));
+            return Ok(ScanResult::Invalid("write group checksum mismatch", end - offset));
         }
-        Ok(Found::Group(frame, digest))
+        Ok(ScanResult::Group(frame, digest))
     }
 
     /// Returns the write group frame at `offset`, if it is valid for this segment and offset.
@@ -233,13 +247,13 @@ impl<'a> Scan<'a> {
     }
 
     /// Returns the offset of the first valid write group frame at or after `from`.
-    fn group_behind(&mut self, from: u64) -> Result<Option<u64>> {
+    fn find_next_group(&mut self, from: u64) -> Result<Option<u64>> {
         let mut at = from;
         while at + FRAME_BYTES as u64 <= self.len {
-            let (places, _) = self.window_from(at)?.as_chunks::<{ ALIGNMENT as usize }>();
-            let begins = |place: &[u8; 8]| place.starts_with(FrameKind::Group.magic());
-            match places.iter().position(begins) {
-                None => at += places.len() as u64 * ALIGNMENT,
+            let (words, _) = self.window_from(at)?.as_chunks::<{ ALIGNMENT as usize }>();
+            let begins = |word: &[u8; 8]| word.starts_with(FrameKind::Group.magic());
+            match words.iter().position(begins) {
+                None => at += words.len() as u64 * ALIGNMENT,
                 Some(position) => {
                     at += position as u64 * ALIGNMENT;
                     if self.frame(at)?.is_some() {

@@ -69,7 +69,7 @@ impl SegmentFile {
 
     pub(crate) fn read(&self, bytes: &mut [u8], offset: u64) -> engine::Result<()> {
         let read = self.file.read_exact_at(bytes, offset);
-        read.map_err(|error| io_error("stat of a raft log file", &self.path, error))
+        read.map_err(|error| io_error("read of a raft log file", &self.path, error))
     }
 
     pub(crate) fn write(&self, bytes: &[u8], offset: u64) -> engine::Result<()> {
@@ -81,9 +81,9 @@ impl SegmentFile {
     pub(crate) fn write_zeros(&self, start: u64, end: u64) -> engine::Result<()> {
         let mut at = start;
         while at < end {
-            let piece = (end - at).min(ZEROS.len() as u64);
-            self.write(&ZEROS[..piece as usize], at)?;
-            at += piece;
+            let chunk_len = (end - at).min(ZEROS.len() as u64);
+            self.write(&ZEROS[..chunk_len as usize], at)?;
+            at += chunk_len;
         }
         Ok(())
     }
@@ -98,7 +98,7 @@ impl SegmentFile {
         len.map_err(|error| io_error("stat of a raft log file", &self.path, error))
     }
 
-    pub(crate) fn damaged(&self, offset: u64, detail: impl Display) -> Error {
+    pub(crate) fn corruption_error(&self, offset: u64, detail: impl Display) -> Error {
         Error::Corrupt { path: self.path.clone(), detail: format!("at offset {offset}: {detail}") }
     }
 }
@@ -122,12 +122,12 @@ pub(crate) struct Segment {
     /// The open file, or `None` until the first write group is written.
     pub(crate) file: Option<Arc<SegmentFile>>,
     /// The live data in this segment, keyed by region id.
-    pub(crate) held: FxHashMap<u64, Held>,
+    pub(crate) live: FxHashMap<u64, LiveData>,
 }
 
 /// One region's live data in a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct LiveData {
     pub(crate) entries: u64,
     /// The number of live base and state records, at most one of each.
     pub(crate) records: u64,
@@ -177,7 +177,7 @@ impl Segments {
     /// Removes and returns the oldest segment, which must have no live data.
     pub(crate) fn pop_front(&mut self) -> Option<Segment> {
         let segment = self.list.pop_front()?;
-        assert!(segment.held.is_empty(), "segment {} still has live data", segment.name);
+        assert!(segment.live.is_empty(), "segment {} still has live data", segment.name);
         self.first += 1;
         self.capacity -= u64::from(segment.capacity);
         Some(segment)
@@ -198,11 +198,15 @@ impl Segments {
     }
 
     /// Marks the entries at `locations` as live data of `region`.
-    pub(crate) fn hold_entries(&mut self, region: u64, locations: impl Iterator<Item = Location>) {
+    pub(crate) fn retain_entries(
+        &mut self,
+        region: u64,
+        locations: impl Iterator<Item = Location>,
+    ) {
         for_each_run(locations, |run| {
-            let held = self.get_mut(run.segment).held.entry(region).or_default();
-            held.entries += run.entries;
-            held.bytes += run.bytes;
+            let live = self.get_mut(run.segment).live.entry(region).or_default();
+            live.entries += run.entries;
+            live.bytes += run.bytes;
             self.live_bytes += run.bytes;
         });
     }
@@ -214,32 +218,32 @@ impl Segments {
         locations: impl Iterator<Item = Location>,
     ) {
         for_each_run(locations, |Run { segment, entries, bytes }| {
-            self.release(region, segment, Held { entries, records: 0, bytes });
+            self.release(region, segment, LiveData { entries, records: 0, bytes });
         });
     }
 
     /// Marks a base or state record of size `bytes` as live data of `region`.
-    pub(crate) fn hold_record(&mut self, region: u64, segment: Ordinal, bytes: u64) {
-        let held = self.get_mut(segment).held.entry(region).or_default();
-        held.records += 1;
-        held.bytes += bytes;
+    pub(crate) fn retain_record(&mut self, region: u64, segment: Ordinal, bytes: u64) {
+        let live = self.get_mut(segment).live.entry(region).or_default();
+        live.records += 1;
+        live.bytes += bytes;
         self.live_bytes += bytes;
     }
 
     /// Marks a base or state record of size `bytes` as garbage.
     pub(crate) fn release_record(&mut self, region: u64, segment: Ordinal, bytes: u64) {
-        self.release(region, segment, Held { entries: 0, records: 1, bytes });
+        self.release(region, segment, LiveData { entries: 0, records: 1, bytes });
     }
 
-    fn release(&mut self, region: u64, segment: Ordinal, released: Held) {
+    fn release(&mut self, region: u64, segment: Ordinal, released: LiveData) {
         self.live_bytes -= released.bytes;
         let segment = self.get_mut(segment);
-        let held = segment.held.get_mut(&region).expect("released data should have been live");
-        held.entries -= released.entries;
-        held.records -= released.records;
-        held.bytes -= released.bytes;
-        if held.entries == 0 && held.records == 0 {
-            segment.held.remove(&region);
+        let live = segment.live.get_mut(&region).expect("released data should have been live");
+        live.entries -= released.entries;
+        live.records -= released.records;
+        live.bytes -= released.bytes;
+        if live.entries == 0 && live.records == 0 {
+            segment.live.remove(&region);
         }
     }
 }
@@ -278,7 +282,7 @@ mod tests {
     use super::*;
 
     fn segment(name: u64) -> Segment {
-        Segment { name, capacity: 100, file: None, held: FxHashMap::default() }
+        Segment { name, capacity: 100, file: None, live: FxHashMap::default() }
     }
 
     fn location(segment: Ordinal) -> Location {
@@ -286,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_that_is_used_up_is_a_full_disk() {
+    fn exceeded_quota_counts_as_full_disk() {
         let failed = |kind: io::ErrorKind| io_error("write", Path::new("f"), kind.into());
         assert!(is_full(&failed(io::ErrorKind::StorageFull)));
         assert!(is_full(&failed(io::ErrorKind::QuotaExceeded)));
@@ -294,22 +298,25 @@ mod tests {
     }
 
     #[test]
-    fn a_location_has_24_bytes() {
+    fn location_is_24_bytes() {
         assert_eq!(size_of::<Location>(), 24);
     }
 
     #[test]
-    fn what_is_held_and_released_adds_up() {
+    fn live_data_accounting_balances() {
         let mut segments = Segments::default();
         let (one, two) = (segments.push(segment(1)), segments.push(segment(5)));
-        segments.hold_entries(7, [one, one, two, two, two].map(location).into_iter());
-        segments.hold_record(7, one, RECORD_COST);
-        segments.hold_record(8, one, RECORD_COST);
+        segments.retain_entries(7, [one, one, two, two, two].map(location).into_iter());
+        segments.retain_record(7, one, RECORD_COST);
+        segments.retain_record(8, one, RECORD_COST);
         segments.release_entries(7, [one, one, two].map(location).into_iter());
-        assert_eq!(segments.get(one).held[&7], Held { entries: 0, records: 1, bytes: RECORD_COST });
+        assert_eq!(
+            segments.get(one).live[&7],
+            LiveData { entries: 0, records: 1, bytes: RECORD_COST }
+        );
         segments.release_record(7, one, RECORD_COST);
         segments.release_record(8, one, RECORD_COST);
-        assert!(segments.front().unwrap().1.held.is_empty());
+        assert!(segments.front().unwrap().1.live.is_empty());
         assert_eq!(segments.capacity(), 200);
         assert_eq!(segments.pop_front().unwrap().name, 1);
         assert_eq!(segments.front().map(|(ordinal, _)| ordinal), Some(two));

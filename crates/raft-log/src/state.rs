@@ -10,7 +10,7 @@ use crate::{
     batch::Operation,
     format::{self, EntryDigest, Origin},
     index::{Base, Created, Index, NewEntry, State as RegionState},
-    pending::{BATCH_BYTES_MAX, Group, Pending, Size},
+    pending::{BATCH_BYTES_MAX, Pending, Size, WriteGroup},
     segments::{Location, Ordinal},
 };
 
@@ -27,14 +27,14 @@ pub(crate) struct State {
 }
 
 /// A batch with the precomputed checksums of its entries, in order.
-pub(crate) struct Prepared {
+pub(crate) struct PreparedBatch {
     pub(crate) operations: Vec<Operation>,
     pub(crate) crcs: Vec<u32>,
 }
 
-impl Prepared {
+impl PreparedBatch {
     /// Computes the entry checksums. Called before taking the lock.
-    pub(crate) fn new(operations: Vec<Operation>) -> Prepared {
+    pub(crate) fn new(operations: Vec<Operation>) -> PreparedBatch {
         let mut crcs = Vec::new();
         for operation in &operations {
             if let Operation::Append { region, entries } = operation {
@@ -43,13 +43,13 @@ impl Prepared {
                 }));
             }
         }
-        Prepared { operations, crcs }
+        PreparedBatch { operations, crcs }
     }
 }
 
 impl State {
     /// Appends a batch. If the batch is invalid, returns an error and changes nothing.
-    pub(crate) fn append(&mut self, batch: Prepared) -> Result<Ticket> {
+    pub(crate) fn append(&mut self, batch: PreparedBatch) -> Result<Ticket> {
         self.check(&batch.operations)?;
         let size = size(&batch.operations);
         Pending::check(size)?;
@@ -57,24 +57,24 @@ impl State {
         let ticket = Ticket(self.pending.ticket.0 + 1);
         self.pending.ticket = ticket;
         let State { index, pending, statistics, .. } = self;
-        let group = pending.room(size, &mut index.segments);
+        let group = pending.reserve(size, &mut index.segments);
         let mut crcs = batch.crcs.into_iter();
         for operation in batch.operations {
             match operation {
                 Operation::Append { region, entries } => {
-                    touch(index, group, region);
+                    ensure_region(index, group, region);
                     statistics.entries += entries.len() as u64;
                     append(index, group, ticket, region, entries, &mut crcs);
                 }
                 Operation::PutState { region, state } => {
-                    touch(index, group, region);
+                    ensure_region(index, group, region);
                     format::put_state(&mut group.digest, region, &state);
                     let state = RegionState { value: state, segment: group.segment };
                     index.put_state(region, state);
                 }
                 Operation::CompactTo { region, index: to } => compact(index, group, region, to),
                 Operation::Reset { region, index: at, term } => {
-                    index.touch(region, group.segment);
+                    index.ensure_region(region, group.segment);
                     format::put_reset(&mut group.digest, region, at, term);
                     index.reset(region, Base { index: at, term, segment: group.segment });
                 }
@@ -149,23 +149,23 @@ impl State {
         region: u64,
         entries: Vec<Rewrite>,
     ) -> Vec<Relocation> {
-        let Some(known) = self.index.regions.get(&region) else { return Vec::new() };
-        let still_there: Vec<Rewrite> = entries
+        let Some(region_log) = self.index.regions.get(&region) else { return Vec::new() };
+        let unchanged: Vec<Rewrite> = entries
             .into_iter()
-            .filter(|entry| known.location(entry.index) == Some(&entry.location))
+            .filter(|entry| region_log.location(entry.index) == Some(&entry.location))
             .collect();
-        let base = Some(known.base).filter(|base| base.segment == segment);
-        let state = known.state.clone().filter(|state| state.segment == segment);
+        let base = Some(region_log.base).filter(|base| base.segment == segment);
+        let state = region_log.state.clone().filter(|state| state.segment == segment);
 
         let mut size = Size { blob: 0, digest: format::BASE_BYTES as u64 };
         size.digest += state.as_ref().map_or(0, |state| state_bytes(&state.value));
-        for entry in &still_there {
+        for entry in &unchanged {
             size.blob += entry_bytes(&entry.data);
             // In the worst case, each entry has a different term and needs its own operation.
             size.digest += (format::ENTRIES_BYTES + format::ENTRY_DIGEST_BYTES) as u64;
         }
         let State { index, pending, statistics, .. } = self;
-        let group = pending.room(size, &mut index.segments);
+        let group = pending.reserve(size, &mut index.segments);
         if let Some(Base { index: at, term, .. }) = base {
             format::put_base(&mut group.digest, region, at, term);
             index.compact(region, Base { index: at, term, segment: group.segment });
@@ -174,8 +174,8 @@ impl State {
             format::put_state(&mut group.digest, region, &state.value);
             index.put_state(region, RegionState { segment: group.segment, ..state });
         }
-        let mut relocations = Vec::with_capacity(still_there.len());
-        let mut rest = still_there.into_iter().peekable();
+        let mut relocations = Vec::with_capacity(unchanged.len());
+        let mut rest = unchanged.into_iter().peekable();
         while let Some(run) = next_run(&mut rest) {
             let (first, term) = (run[0].index, run[0].location.term);
             let sizes = run
@@ -225,15 +225,15 @@ fn next_run(rest: &mut Peekable<std::vec::IntoIter<Rewrite>>) -> Option<Vec<Rewr
 }
 
 /// Creates the region if it does not exist, and records its initial base in the digest.
-fn touch(index: &mut Index, group: &mut Group, region: u64) {
-    if index.touch(region, group.segment) == Created::Yes {
+fn ensure_region(index: &mut Index, group: &mut WriteGroup, region: u64) {
+    if index.ensure_region(region, group.segment) == Created::Yes {
         format::put_reset(&mut group.digest, region, 0, 0);
     }
 }
 
 fn append(
     index: &mut Index,
-    group: &mut Group,
+    group: &mut WriteGroup,
     ticket: Ticket,
     region: u64,
     entries: Vec<LogEntry>,
@@ -262,11 +262,13 @@ fn append(
     index.append(region, first, ticket, placed);
 }
 
-fn compact(index: &mut Index, group: &mut Group, region: u64, to: u64) {
-    let Some(known) = index.regions.get(&region).filter(|known| known.base.index < to) else {
+fn compact(index: &mut Index, group: &mut WriteGroup, region: u64, to: u64) {
+    let Some(region_log) =
+        index.regions.get(&region).filter(|region_log| region_log.base.index < to)
+    else {
         return;
     };
-    let term = known.location(to).expect("compaction index should have been validated").term;
+    let term = region_log.location(to).expect("compaction index should have been validated").term;
     format::put_base(&mut group.digest, region, to, term);
     index.compact(region, Base { index: to, term, segment: group.segment });
 }

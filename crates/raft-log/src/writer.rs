@@ -7,7 +7,7 @@ use crate::{
     format::{self, FRAME_BYTES, Frame, FrameKind, VERSION},
     log::Shared,
     maintenance::Spares,
-    pending::Group,
+    pending::WriteGroup,
     segments::{Ordinal, SegmentFile, io_error, is_full},
 };
 
@@ -36,7 +36,7 @@ pub(crate) struct OpenSegment {
     pub(crate) end: u32,
     /// The allocated length of the file. Writing past it allocates blocks, which slows down the
     /// next fsync.
-    pub(crate) reach: u32,
+    pub(crate) allocated: u32,
     /// The number of the last write group.
     pub(crate) last_number: u64,
     /// The footer body accumulated so far.
@@ -109,9 +109,9 @@ impl RaftLogWriter {
         Ok(ticket)
     }
 
-    fn write_group(&mut self, group: Group, oldest: u64) -> engine::Result<()> {
+    fn write_group(&mut self, group: WriteGroup, oldest: u64) -> engine::Result<()> {
         if self.open.as_ref().is_none_or(|open| open.ordinal != group.segment) {
-            self.change_segment(&group)?;
+            self.rotate_segment(&group)?;
         }
         let open = self.open.as_mut().expect("active segment should be open");
         let buffer = &mut self.buffer;
@@ -139,17 +139,17 @@ impl RaftLogWriter {
         head.copy_from_slice(&frame.encode(body));
 
         let end = group.offset + buffer.len() as u32;
-        if open.reach < end {
-            open.reach = end;
-            let more = end.max(GROW_BYTES_MIN).min(self.shared.options.grow_bytes);
-            let reach = end.saturating_add(more).min(open.capacity);
-            match open.file.write_zeros(u64::from(end), u64::from(reach)) {
+        if open.allocated < end {
+            open.allocated = end;
+            let grow_by = end.max(GROW_BYTES_MIN).min(self.shared.options.grow_bytes);
+            let allocated = end.saturating_add(grow_by).min(open.capacity);
+            match open.file.write_zeros(u64::from(end), u64::from(allocated)) {
                 // Preallocation is optional, and the write group itself may still fit.
                 Err(error) if is_full(&error) => {}
                 written => {
                     written?;
-                    open.reach = reach;
-                    self.shared.state().statistics.zeroed_bytes += u64::from(reach - end);
+                    open.allocated = allocated;
+                    self.shared.state().statistics.zeroed_bytes += u64::from(allocated - end);
                 }
             }
         }
@@ -167,12 +167,12 @@ impl RaftLogWriter {
 
     /// Rotates to the segment of `group`. Reuses a spare if one is available, and otherwise creates
     /// a file that grows on demand.
-    fn change_segment(&mut self, group: &Group) -> engine::Result<()> {
+    fn rotate_segment(&mut self, group: &WriteGroup) -> engine::Result<()> {
         self.full.extend(self.open.take());
         while FULL_MAX < self.full.len() {
-            self.finish_oldest_full()?;
+            self.seal_oldest_full()?;
         }
-        let Group { segment: ordinal, segment_name: name, capacity, .. } = *group;
+        let WriteGroup { segment: ordinal, segment_name: name, capacity, .. } = *group;
         let path = self.shared.dir.join(format::segment_file_name(name));
         let spare =
             (capacity == self.shared.options.segment_bytes).then(|| self.spares.take()).flatten();
@@ -181,7 +181,7 @@ impl RaftLogWriter {
             renamed.map_err(|error| io_error("renaming of a raft log spare file", spare, error))?;
         }
         let file = Arc::new(self.shared.open_file(path)?);
-        let reach = if spare.is_some() { capacity } else { 0 };
+        let allocated = if spare.is_some() { capacity } else { 0 };
         // Make the new name durable before writing. Otherwise a crash could leave this segment's
         // data under the file's old name.
         self.shared.sync_dir()?;
@@ -197,7 +197,7 @@ impl RaftLogWriter {
             capacity,
             file,
             end: 0,
-            reach,
+            allocated,
             last_number: 0,
             footer: Vec::new(),
         });
@@ -205,7 +205,7 @@ impl RaftLogWriter {
     }
 
     /// Seals the oldest full segment by writing its footer.
-    pub(crate) fn finish_oldest_full(&mut self) -> engine::Result<()> {
+    pub(crate) fn seal_oldest_full(&mut self) -> engine::Result<()> {
         let Some(full) = self.full.pop_front() else { return Ok(()) };
         let OpenSegment { name, capacity, file, end, last_number, footer: mut bytes, .. } = full;
         let frame = Frame {

@@ -10,15 +10,15 @@ const TICKS: usize = 4;
 
 /// The most recent ticks in which the leader appended entries.
 #[derive(Debug, Default)]
-pub(crate) struct Appended {
+pub(crate) struct AppendTimes {
     /// The first index appended in each tick, paired with that tick, oldest first. Index 0 marks an
     /// unused slot.
     first: [(u64, u64); TICKS],
 }
 
-impl Appended {
+impl AppendTimes {
     /// Records that entry `index` was appended in tick `now`.
-    pub(crate) fn note(&mut self, index: u64, now: u64) {
+    pub(crate) fn record(&mut self, index: u64, now: u64) {
         let (last, tick) = self.first[TICKS - 1];
         if last == 0 || tick < now {
             self.first.rotate_left(1);
@@ -29,7 +29,7 @@ impl Appended {
     /// Returns the tick in which entry `index` was appended, or `None` if the entry predates the
     /// tracked ticks. A follower that has the entry has heard from the leader since the start of
     /// that tick.
-    pub(crate) fn heard_since(&self, index: u64) -> Option<u64> {
+    pub(crate) fn append_tick(&self, index: u64) -> Option<u64> {
         let covered = |(first, _): &&(u64, u64)| 0 < *first && *first <= index;
         self.first.iter().rev().find(covered).map(|(_, tick)| *tick)
     }
@@ -40,16 +40,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_tells_of_its_tick_and_of_later_ones_only_by_their_own() {
-        let mut appended = Appended::default();
-        assert_eq!(appended.heard_since(9), None);
+    fn append_tick_maps_recent_entries_to_ticks() {
+        let mut appended = AppendTimes::default();
+        assert_eq!(appended.append_tick(9), None);
         for (index, tick) in [(5, 1), (6, 1), (7, 3), (8, 4), (9, 4)] {
-            appended.note(index, tick);
+            appended.record(index, tick);
         }
-        let since: Vec<_> = (4..11).map(|index| appended.heard_since(index)).collect();
+        let since: Vec<_> = (4..11).map(|index| appended.append_tick(index)).collect();
         assert_eq!(since, [None, Some(1), Some(1), Some(3), Some(4), Some(4), Some(4)]);
-        (10..14).for_each(|index| appended.note(index, index));
-        assert_eq!(appended.heard_since(9), None, "tick should have been evicted");
-        assert_eq!(appended.heard_since(12), Some(12));
+        (10..14).for_each(|index| appended.record(index, index));
+        assert_eq!(appended.append_tick(9), None, "tick should have been evicted");
+        assert_eq!(appended.append_tick(12), Some(12));
     }
 }

@@ -30,7 +30,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         &mut self,
         change: &ConfChange,
     ) -> Result<(u64, u64), ProposeError> {
-        let uncommitted = self.may_propose()?;
+        let uncommitted = self.check_can_propose()?;
         let Role::Leader(leader) = &self.role else {
             return Err(ProposeError::NotLeader { leader: self.leader });
         };
@@ -43,11 +43,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if max < bytes {
             return Err(ProposeError::TooLarge { bytes, max });
         }
-        let index = self.append_own(EntryKind::ConfChange, data);
+        let index = self.append_entry(EntryKind::ConfChange, data);
         if let Role::Leader(leader) = &mut self.role {
             leader.pending_conf_index = index;
         }
-        self.proposed(uncommitted + bytes);
+        self.on_proposed(uncommitted + bytes);
         Ok((index, self.term))
     }
 
@@ -69,13 +69,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
             && next != self.conf
         {
             self.conf = next;
-            self.members_changed();
+            self.on_conf_changed();
         }
         self.check_invariants();
         self.conf.clone()
     }
 
-    fn members_changed(&mut self) {
+    fn on_conf_changed(&mut self) {
         let (id, last, committed) = (self.config.id, self.log.last_index(), self.log.committed());
         if self.conf.is_joint() {
             sometimes!("raft: joint configuration entered");
@@ -89,12 +89,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
             }
         }
         leader.progress.sort_by_key(|progress| progress.id);
-        leader.must_look = true;
-        let is_no_voter = |transfer: &Transfer| {
+        leader.must_send_appends = true;
+        let targets_non_voter = |transfer: &Transfer| {
             let target = transfer.target();
             target != 0 && !conf.voters.contains(&target)
         };
-        if leader.transfer.as_ref().is_some_and(is_no_voter) {
+        if leader.transfer.as_ref().is_some_and(targets_non_voter) {
             leader.transfer = None;
         }
         if !conf.is_voter(id) && leader.removed_at.is_none() {
@@ -105,12 +105,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
         // The quorum may have shrunk, which can commit entries and confirm pending reads.
         self.advance_commit();
         self.confirm_rounds();
-        self.leave_if_removed();
+        self.step_down_if_removed();
     }
 
     /// Proposes leaving the joint configuration if `auto_leave` is set and no conf change is
     /// pending.
-    pub(crate) fn leave_joint_state(&mut self) {
+    pub(crate) fn maybe_leave_joint(&mut self) {
         if !self.conf.auto_leave {
             return;
         }
@@ -135,14 +135,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Returns whether the remaining voters know that this node's removal at `index` is committed.
     pub(crate) fn is_removal_known(&self, index: u64) -> bool {
-        if index <= self.told_commit || self.is_followed_by_a_change(index) {
+        if index <= self.peer_commit || self.has_later_conf_change(index) {
             return true;
         }
         let Role::Leader(leader) = &self.role else { return false };
         let removal = ConfChange::single(ConfChangeKind::Remove, self.config.id);
-        let Ok(rest) = self.conf.after(&removal) else { return false };
-        rest.voters.is_empty()
-            || quorum::agree(&rest, |member| {
+        let Ok(remaining) = self.conf.after(&removal) else { return false };
+        remaining.voters.is_empty()
+            || quorum::has_quorum(&remaining, |member| {
                 leader.get(member).is_some_and(|progress| index <= progress.committed)
             })
     }
@@ -150,8 +150,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Returns whether a committed conf change follows the one at `index`. If so, the leader that
     /// proposed the later change had applied the one at `index`, and so durably knew that it was
     /// committed. This happens when the driver re-adds a node under the id of a removed one.
-    fn is_followed_by_a_change(&self, index: u64) -> bool {
-        let end = self.log.agreed() + 1;
+    fn has_later_conf_change(&self, index: u64) -> bool {
+        let end = self.log.quorum_committed() + 1;
         let mut next = index + 1;
         while next < end {
             let Ok(entries) = self.log.entries(next, end, self.config.max_apply_bytes) else {
@@ -168,19 +168,20 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Steps down if this leader is no longer a voter and a quorum knows that the change is
     /// committed. Tells the most up-to-date voter to campaign immediately.
-    pub(crate) fn leave_if_removed(&mut self) {
+    pub(crate) fn step_down_if_removed(&mut self) {
         let id = self.config.id;
         let Role::Leader(leader) = &self.role else { return };
         let Some(index) = leader.removed_at else { return };
-        let is_known = quorum::agree(&self.conf, |member| {
+        let is_known = quorum::has_quorum(&self.conf, |member| {
             leader.get(member).is_some_and(|progress| index <= progress.committed)
         });
-        let is_alone = self.conf.voters.is_empty();
-        if !is_known && !is_alone {
+        let has_no_voters = self.conf.voters.is_empty();
+        if !is_known && !has_no_voters {
             return;
         }
         sometimes!("raft: removed leader steps down");
-        let successor = leader.furthest(|member| self.conf.voters.contains(&member), id);
+        let successor =
+            leader.most_up_to_date_voter(|member| self.conf.voters.contains(&member), id);
         if let Some(successor) = successor {
             self.send(successor, MessageBody::TimeoutNow);
         }

@@ -110,11 +110,15 @@ impl Config {
     /// # Errors
     /// Returns [`Error::Config`] with the violated constraint.
     pub fn validate(&self) -> Result<(), Error> {
-        let rule =
-            |holds: bool, rule: &'static str| if holds { Ok(()) } else { Err(Error::Config(rule)) };
+        let rule = |is_valid: bool, rule: &'static str| {
+            if is_valid { Ok(()) } else { Err(Error::Config(rule)) }
+        };
         rule(self.id != 0, "id must not be 0")?;
         rule(0 < self.heartbeat_ticks, "heartbeat_ticks must be greater than 0")?;
-        rule(self.heartbeat_ticks < self.election_ticks, "heartbeat_ticks must be less than election_ticks")?;
+        rule(
+            self.heartbeat_ticks < self.election_ticks,
+            "heartbeat_ticks must be less than election_ticks",
+        )?;
         rule(self.election_ticks <= 1 << 20, "election_ticks must be at most 1,048,576")?;
         rule(0 < self.max_inflight_messages, "max_inflight_messages must be greater than 0")?;
         rule(self.priority <= Config::PRIORITY_MAX, "priority must be at most PRIORITY_MAX")?;
@@ -126,7 +130,10 @@ impl Config {
             rule(self.check_quorum, "lease reads require check_quorum")?;
             // A follower's promise not to vote starts mid-tick, so it may expire up to one tick
             // early. See `read.rs`.
-            rule(0 < ticks && ticks < self.election_ticks, "lease ticks must be greater than 0 and less than election_ticks")?;
+            rule(
+                0 < ticks && ticks < self.election_ticks,
+                "lease ticks must be greater than 0 and less than election_ticks",
+            )?;
             rule(drift_percent <= 1000, "drift_percent must be at most 1,000")?;
         }
         Ok(())

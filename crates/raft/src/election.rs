@@ -18,7 +18,7 @@ use crate::{
     error::{Error, StorageError},
     message::{Message, MessageBody},
     node::{Node, Rng},
-    quorum::{self, Outcome},
+    quorum::{self, VoteResult},
     role::Role,
     storage::Storage,
 };
@@ -45,12 +45,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     pub(crate) fn reset_election_timeout(&mut self) {
         let ticks = self.config.election_ticks;
-        let handicap = u32::from(Config::PRIORITY_MAX - self.config.priority) * ticks;
+        let priority_delay = u32::from(Config::PRIORITY_MAX - self.config.priority) * ticks;
         self.election_elapsed = 0;
         self.election_timeout = if buggify!("raft: the shortest election timeout") {
             ticks
         } else {
-            ticks + handicap + self.rng.range(0, ticks)
+            ticks + priority_delay + self.rng.range(0, ticks)
         };
     }
 
@@ -60,10 +60,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// the outage. The response shows that messages are getting through, so a random delay of up to
     /// half an election timeout is enough to separate the candidates. This requires pre-vote, which
     /// keeps the retry from disrupting a new leader.
-    fn try_again_soon(&mut self) {
+    fn shorten_election_timeout(&mut self) {
         if self.config.pre_vote {
-            let soon = 1 + self.rng.range(0, self.config.election_ticks / 2);
-            self.election_timeout = self.election_timeout.min(self.election_elapsed + soon);
+            let delay = 1 + self.rng.range(0, self.config.election_ticks / 2);
+            self.election_timeout = self.election_timeout.min(self.election_elapsed + delay);
         }
     }
 
@@ -78,7 +78,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Returns whether this node can become leader. It must be a voter and have no unpersisted
     /// snapshot.
     pub(crate) fn is_promotable(&self) -> bool {
-        self.conf.is_voter(self.config.id) && !self.log.has_snapshot_under_way()
+        self.conf.is_voter(self.config.id) && !self.log.has_unstable_snapshot()
     }
 
     /// Returns whether this node must withhold its vote because a leader, or its lease, may depend
@@ -88,16 +88,16 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return false;
         }
         // A leader always withholds its vote. If it is partitioned, CheckQuorum makes it step down.
-        matches!(self.role, Role::Leader(_)) || self.leader_silent < self.config.election_ticks
+        matches!(self.role, Role::Leader(_)) || self.ticks_since_leader < self.config.election_ticks
     }
 
     /// Returns whether this node is the only voter and its log has no unapplied conf change. In
     /// that case no removed leader can still hold a lease (see `has_lease`).
-    pub(crate) fn is_alone(&self) -> bool {
+    pub(crate) fn is_sole_voter(&self) -> bool {
         let id = self.config.id;
         self.conf.is_voter(id)
-            && quorum::agree(&self.conf, |member| member == id)
-            && matches!(self.last_changes(), Ok((None, None)))
+            && quorum::has_quorum(&self.conf, |member| member == id)
+            && matches!(self.last_unapplied_conf_changes(), Ok((None, None)))
     }
 
     pub(crate) fn start_campaign(&mut self, campaign: Campaign) {
@@ -112,17 +112,17 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if campaign == Campaign::Timeout && self.has_promised_not_to_vote() {
             return;
         }
-        if !mutant!("campaign_with_unapplied_conf") && self.must_apply_first() {
+        if !mutant!("campaign_with_unapplied_conf") && self.has_unapplied_conf_change() {
             sometimes!("raft: campaign blocked by unapplied conf change");
             return;
         }
         if campaign == Campaign::Timeout && self.config.pre_vote {
             self.become_pre_candidate();
-            self.ask_for_votes(campaign);
+            self.request_votes(campaign);
             self.count_votes();
         } else {
             self.become_candidate();
-            self.ask_for_votes(campaign);
+            self.request_votes(campaign);
         }
     }
 
@@ -132,13 +132,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// A conf change is proposed only after the previous one is applied. If the log contains two,
     /// the first is therefore committed even if the commit index was lost, and this function
     /// advances the commit index to it.
-    fn must_apply_first(&mut self) -> bool {
-        match self.last_changes() {
+    fn has_unapplied_conf_change(&mut self) -> bool {
+        match self.last_unapplied_conf_changes() {
             Ok((before, last)) => {
                 if let Some(index) = before {
                     self.log.commit_to(index);
                 }
-                before.is_some() || last.is_some_and(|index| index <= self.log.agreed())
+                before.is_some() || last.is_some_and(|index| index <= self.log.quorum_committed())
             }
             // Unreadable entries may contain a conf change. Retry at the next election timeout.
             Err(_) => true,
@@ -147,7 +147,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Returns the indexes of the last two unapplied conf changes in the log, as
     /// `(second to last, last)`.
-    fn last_changes(&self) -> Result<(Option<u64>, Option<u64>), StorageError> {
+    fn last_unapplied_conf_changes(&self) -> Result<(Option<u64>, Option<u64>), StorageError> {
         let (mut before, mut last) = (None, None);
         let end = self.log.last_index() + 1;
         let mut next = self.log.applied() + 1;
@@ -163,7 +163,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok((before, last))
     }
 
-    fn ask_for_votes(&mut self, campaign: Campaign) {
+    fn request_votes(&mut self, campaign: Campaign) {
         let Ok(last_term) = self.log.last_term() else { return };
         let (last_index, commit) = (self.log.last_index(), self.log.committed());
         let Ok(commit_term) = self.log.term(commit) else { return };
@@ -197,14 +197,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if !transfer && self.leader == 0 && self.has_promised_not_to_vote() {
             return Ok(());
         }
-        let is_free = self.vote == from || (self.vote == 0 && self.leader == 0);
+        let can_vote = self.vote == from || (self.vote == 0 && self.leader == 0);
         let is_up_to_date =
             mutant!("vote_for_any_log") || self.log.is_up_to_date(last_index, last_term)?;
-        let granted = (is_free || mutant!("vote_twice")) && is_up_to_date;
+        let granted = (can_vote || mutant!("vote_twice")) && is_up_to_date;
         if granted {
             self.vote = from;
             self.reset_election_timeout();
-        } else if is_free {
+        } else if can_vote {
             sometimes!("raft: vote rejected because candidate log is behind");
         }
         self.send(from, MessageBody::VoteResponse { granted });
@@ -232,10 +232,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// entry at `index` with `term`, everything up to it is committed.
     pub(crate) fn on_committed(&mut self, index: u64, term: u64) -> Result<(), Error> {
         let is_leader = matches!(self.role, Role::Leader(_));
-        let is_news = self.log.committed().min(self.told_commit) < index;
-        if !is_leader && is_news && self.log.has(index, term)? {
+        let is_newer = self.log.committed().min(self.peer_commit) < index;
+        if !is_leader && is_newer && self.log.match_term(index, term)? {
             sometimes!("raft: commit index learned from election message");
-            self.hear_commit(index);
+            self.record_peer_commit(index);
         }
         Ok(())
     }
@@ -249,8 +249,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         last_index: u64,
         last_term: u64,
     ) -> Result<(), Error> {
-        let is_free = self.term < term || self.vote == from || (self.vote == 0 && self.leader == 0);
-        let granted = is_free && self.log.is_up_to_date(last_index, last_term)?;
+        let can_vote =
+            self.term < term || self.vote == from || (self.vote == 0 && self.leader == 0);
+        let granted = can_vote && self.log.is_up_to_date(last_index, last_term)?;
         let own_term = self.term;
         let term = if granted { term } else { own_term };
         if term == 0 {
@@ -271,10 +272,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Handles a vote response for the current term.
     pub(crate) fn on_vote_response(&mut self, from: u64, granted: bool) -> Result<(), Error> {
         let Role::Candidate(votes) = &mut self.role else { return Ok(()) }; // Already decided.
-        votes.note(from, granted);
+        votes.record(from, granted);
         self.count_votes();
         if !granted {
-            self.try_again_soon();
+            self.shorten_election_timeout();
         }
         Ok(())
     }
@@ -291,7 +292,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return Ok(()); // The response belongs to an earlier pre-vote.
         }
         let Role::PreCandidate(votes) = &mut self.role else { return Ok(()) };
-        votes.note(from, granted);
+        votes.record(from, granted);
         self.count_votes();
         Ok(())
     }
@@ -300,7 +301,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn count_own_vote(&mut self) {
         let id = self.config.id;
         let Role::Candidate(votes) = &mut self.role else { return };
-        votes.note(id, true);
+        votes.record(id, true);
         self.count_votes();
     }
 
@@ -310,26 +311,26 @@ impl<S: Storage, R: Rng> Node<S, R> {
             Role::Candidate(votes) => (votes, false),
             Role::Follower | Role::Leader(_) => return,
         };
-        match quorum::tally(&self.conf, |id| votes.of(id)) {
-            Outcome::Open => {}
-            Outcome::Lost => {
+        match quorum::tally(&self.conf, |id| votes.get(id)) {
+            VoteResult::Pending => {}
+            VoteResult::Lost => {
                 sometimes!("raft: election lost");
                 self.become_follower(self.term, 0);
             }
-            Outcome::Won if is_pre_vote => {
+            VoteResult::Won if is_pre_vote => {
                 self.become_candidate();
-                self.ask_for_votes(Campaign::Timeout);
+                self.request_votes(Campaign::Timeout);
             }
             // Wait until the candidate's own vote is durable. A leader sends messages before
             // persisting, which is only safe if its term and vote survive a crash.
-            Outcome::Won if votes.of(self.config.id) != Some(true) => {}
-            Outcome::Won => self.become_leader(),
+            VoteResult::Won if votes.get(self.config.id) != Some(true) => {}
+            VoteResult::Won => self.become_leader(),
         }
     }
 
     /// Records a message from the leader of the current term: becomes its follower and resets the
     /// election timer.
-    pub(crate) fn hear_leader(&mut self, from: u64) -> Result<(), Error> {
+    pub(crate) fn record_leader_contact(&mut self, from: u64) -> Result<(), Error> {
         if matches!(self.role, Role::Leader(_)) || (self.leader != 0 && self.leader != from) {
             // Two leaders in one term means that a node has voted twice.
             return Err(Error::Divergence { from, index: self.log.committed() });
@@ -338,7 +339,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             self.become_follower(self.term, from);
         }
         self.election_elapsed = 0;
-        self.leader_silent = 0;
+        self.ticks_since_leader = 0;
         Ok(())
     }
 
@@ -347,7 +348,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn check_quorum(&mut self) {
         let (now, id) = (self.now, self.config.id);
         let Role::Leader(leader) = &mut self.role else { return };
-        let is_there = quorum::agree(&self.conf, |member| {
+        let is_quorum_active = quorum::has_quorum(&self.conf, |member| {
             member == id || leader.get(member).is_some_and(|progress| progress.is_active)
         });
         for progress in &mut leader.progress {
@@ -355,18 +356,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         // A leader with a stalled disk cannot apply entries or respond to clients, so let another
         // node take over.
-        let is_stuck = self
+        let is_disk_stalled = self
             .log
             .oldest_write()
             .is_some_and(|write| u64::from(self.config.election_ticks) < now - write.since)
             && !mutant!("leader_ignores_its_disk");
-        if is_stuck {
+        if is_disk_stalled {
             sometimes!("raft: leader steps down on disk stall");
         }
-        if !is_there {
+        if !is_quorum_active {
             sometimes!("raft: leader steps down without active quorum");
         }
-        if !is_there || is_stuck {
+        if !is_quorum_active || is_disk_stalled {
             self.become_follower(self.term, 0);
         }
     }

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hard_state_has_its_golden_bytes() {
+    fn hard_state_encoding_is_stable() {
         let state = HardState { term: 1, vote: 2, commit: 3 };
         let bytes = state.encode();
         assert_eq!(bytes[..], [1_u64, 2, 3].map(u64::to_be_bytes).concat());
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_snapshot_replaces_comes_back_and_no_part_of_it_does() {
+    fn snapshot_meta_round_trips_and_rejects_truncation() {
         let conf = ConfState {
             voters: vec![1, 2],
             voters_outgoing: vec![1, 3],
@@ -156,8 +156,8 @@ mod tests {
         let bytes = out.finish();
         assert_eq!(bytes.len(), 2 * 8 + 4 * 4 + 6 * 8 + 1);
         assert_eq!(SnapshotMeta::decode(&mut Reader::new(&bytes)), Ok(meta));
-        for cut in 0..bytes.len() {
-            assert!(SnapshotMeta::decode(&mut Reader::new(&bytes[..cut])).is_err());
+        for len in 0..bytes.len() {
+            assert!(SnapshotMeta::decode(&mut Reader::new(&bytes[..len])).is_err());
         }
     }
 }

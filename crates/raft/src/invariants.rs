@@ -12,14 +12,14 @@ use crate::{progress::ProgressState, ready::RoleKind, role::Role};
 
 /// The state seen by the previous check, used to validate state transitions.
 #[derive(Debug, Default)]
-pub(crate) struct Audit {
+pub(crate) struct InvariantState {
     #[cfg(any(debug_assertions, feature = "sim"))]
-    last: Option<Seen>,
+    last: Option<ObservedState>,
 }
 
 #[cfg(any(debug_assertions, feature = "sim"))]
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct ObservedState {
     term: u64,
     vote: u64,
     leader: u64,
@@ -34,7 +34,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn check_invariants(&mut self) {
         self.check_log();
         self.check_role();
-        self.check_step();
+        self.check_transition();
     }
 
     /// Does nothing. Invariants are checked only in debug builds and with the `sim` feature.
@@ -45,18 +45,25 @@ impl<S: Storage, R: Rng> Node<S, R> {
     fn check_log(&self) {
         let log = &self.log;
         let (applied, delivered, committed) = (log.applied(), log.delivered(), log.committed());
-        let (persisted, handed, last) = (log.persisted(), log.handed(), log.last_index());
+        let (persisted, submitted, last) = (log.persisted(), log.submitted(), log.last_index());
         assert!(applied <= delivered, "applied {applied} exceeds delivered {delivered}");
         assert!(delivered <= committed, "delivered {delivered} exceeds committed {committed}");
         assert!(committed <= last, "committed {committed} exceeds last index {last}");
-        assert!(persisted <= handed, "persisted {persisted} exceeds submitted {handed}");
-        assert!(handed <= last, "submitted {handed} exceeds last index {last}");
-        if let Some(change) = log.unsynced_change() {
-            assert!(committed < change, "committed {committed} covers conf change {change} before the commit index is durable");
+        assert!(persisted <= submitted, "persisted {persisted} exceeds submitted {submitted}");
+        assert!(submitted <= last, "submitted {submitted} exceeds last index {last}");
+        if let Some(change) = log.unsynced_conf_change() {
+            assert!(
+                committed < change,
+                "committed {committed} covers conf change {change} before the commit index is \
+                 durable"
+            );
         }
-        if !log.has_snapshot_under_way() {
+        if !log.has_unstable_snapshot() {
             let first = log.first_index();
-            assert!(first <= applied + 1, "log is compacted past applied {applied}: first index is {first}");
+            assert!(
+                first <= applied + 1,
+                "log is compacted past applied {applied}: first index is {first}"
+            );
         }
         if let Ok(term) = log.last_term() {
             assert!(term <= self.term, "last log term {term} exceeds current term {}", self.term);
@@ -71,7 +78,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
             Role::Follower => {
                 assert!(self.leader != id, "follower must not be its own leader");
             }
-            Role::PreCandidate(_) => assert_eq!(self.leader, 0, "pre-candidate must not have a leader"),
+            Role::PreCandidate(_) => {
+                assert_eq!(self.leader, 0, "pre-candidate must not have a leader")
+            }
             Role::Candidate(_) => {
                 assert_eq!(self.leader, 0, "candidate must not have a leader");
                 assert_eq!(self.vote, id, "candidate must have voted for itself");
@@ -83,28 +92,37 @@ impl<S: Storage, R: Rng> Node<S, R> {
                     "leader must have voted for itself and know itself as leader"
                 );
                 let last = self.log.last_index();
-                assert!(leader.first_own <= last, "leader must have an entry of its own term");
+                assert!(
+                    leader.term_start_index <= last,
+                    "leader must have an entry of its own term"
+                );
                 assert!(
                     leader.progress.windows(2).all(|pair| pair[0].id < pair[1].id),
                     "progress must be sorted by id without duplicates"
                 );
                 for member in self.conf.members() {
-                    assert!(leader.get(member).is_some(), "leader has no progress for member {member}");
+                    assert!(
+                        leader.get(member).is_some(),
+                        "leader has no progress for member {member}"
+                    );
                 }
                 for progress in &leader.progress {
                     let (matched, next) = (progress.matched, progress.next);
                     assert!(matched < next, "matched {matched} must be less than next {next}");
                     assert!(matched <= last, "matched {matched} exceeds last index {last}");
                     let is_snapshot = matches!(progress.state, ProgressState::Snapshot { .. });
-                    assert!(is_snapshot || next <= last + 1, "next {next} exceeds last index {last} + 1");
+                    assert!(
+                        is_snapshot || next <= last + 1,
+                        "next {next} exceeds last index {last} + 1"
+                    );
                 }
             }
         }
     }
 
     #[cfg(any(debug_assertions, feature = "sim"))]
-    fn check_step(&mut self) {
-        let now = Seen {
+    fn check_transition(&mut self) {
+        let now = ObservedState {
             term: self.term,
             vote: self.vote,
             leader: self.leader,
@@ -112,18 +130,27 @@ impl<S: Storage, R: Rng> Node<S, R> {
             applied: self.log.applied(),
             role: self.role.kind(),
         };
-        if let Some(last) = self.audit.last.replace(now) {
+        if let Some(last) = self.invariant_state.last.replace(now) {
             assert!(last.term <= now.term, "term regressed from {} to {}", last.term, now.term);
             assert!(last.committed <= now.committed, "commit index regressed");
             assert!(last.applied <= now.applied, "applied index regressed");
             if last.term == now.term {
-                let kept = last.vote == 0 || last.vote == now.vote;
-                assert!(kept, "vote changed from {} to {} within a term", last.vote, now.vote);
-                let one = last.leader == 0 || now.leader == 0 || last.leader == now.leader;
-                assert!(one, "term {} has two leaders: {} and {}", now.term, last.leader, now.leader);
-                let led = last.role == RoleKind::Leader;
+                let is_same_vote = last.vote == 0 || last.vote == now.vote;
                 assert!(
-                    !led || matches!(now.role, RoleKind::Leader | RoleKind::Follower),
+                    is_same_vote,
+                    "vote changed from {} to {} within a term",
+                    last.vote, now.vote
+                );
+                let is_same_leader =
+                    last.leader == 0 || now.leader == 0 || last.leader == now.leader;
+                assert!(
+                    is_same_leader,
+                    "term {} has two leaders: {} and {}",
+                    now.term, last.leader, now.leader
+                );
+                let was_leader = last.role == RoleKind::Leader;
+                assert!(
+                    !was_leader || matches!(now.role, RoleKind::Leader | RoleKind::Follower),
                     "within a term, a leader can only become a follower"
                 );
             }

@@ -40,7 +40,7 @@ pub(crate) const IDLE_CAPACITY: usize = 16;
 pub(crate) struct Log<S> {
     pub(crate) storage: S,
     /// The entries from `offset` onwards, which are not yet known to be durable.
-    tail: VecDeque<Entry>,
+    unstable: VecDeque<Entry>,
     offset: u64,
     /// The cached term of the entry at `offset - 1`, which most appends to a follower are checked
     /// against. If 0, the term is read from storage.
@@ -49,18 +49,18 @@ pub(crate) struct Log<S> {
     pending_snapshot: Option<Box<Snapshot>>,
     /// The index and term of a snapshot that is not yet known to be durable. While set, it
     /// supersedes the contents of storage.
-    base: Option<(u64, u64)>,
-    handed: u64,
+    unstable_snapshot: Option<(u64, u64)>,
+    submitted: u64,
     persisted: u64,
     /// The highest index known to be committed by a quorum.
-    agreed: u64,
+    quorum_committed: u64,
     /// The commit index that may be applied and sent to other nodes. It lags `quorum_committed`
     /// while a conf change waits for a durable commit index.
     committed: u64,
     /// The highest commit index known to be durable on this node.
     durable_commit: u64,
     /// The indexes of the conf change entries after `durable_commit`.
-    changes: VecDeque<u64>,
+    conf_changes: VecDeque<u64>,
     delivered: u64,
     /// The index of an entry that removes this node and is being held back. Neither it nor later
     /// entries are delivered until it is released.
@@ -115,20 +115,20 @@ impl<S: Storage> Log<S> {
             return Err("applied index is past the end of the log: committed entries were lost");
         }
         // Applied entries are committed, even if the persisted commit index is lower.
-        let agreed = committed.max(applied);
+        let quorum_committed = committed.max(applied);
         Ok(Log {
             storage,
-            tail: VecDeque::new(),
+            unstable: VecDeque::new(),
             offset: last + 1,
             term_before: 0,
             pending_snapshot: None,
-            base: None,
-            handed: last,
+            unstable_snapshot: None,
+            submitted: last,
             persisted: last,
-            agreed,
-            committed: agreed,
-            durable_commit: agreed,
-            changes: VecDeque::new(),
+            quorum_committed,
+            committed: quorum_committed,
+            durable_commit: quorum_committed,
+            conf_changes: VecDeque::new(),
             delivered: applied,
             held: None,
             applied,
@@ -138,7 +138,7 @@ impl<S: Storage> Log<S> {
 
     /// Scans the entries after the durable commit index and records the conf changes among them.
     /// Reads up to `max_bytes` at a time.
-    pub(crate) fn find_changes(&mut self, max_bytes: usize) -> Result<(), StorageError> {
+    pub(crate) fn find_conf_changes(&mut self, max_bytes: usize) -> Result<(), StorageError> {
         let end = self.last_index() + 1;
         let mut next = self.durable_commit + 1;
         while next < end {
@@ -146,20 +146,20 @@ impl<S: Storage> Log<S> {
             let Some(last) = entries.last() else { return Err(StorageError::Unavailable) };
             next = last.index + 1;
             let changes = entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
-            self.changes.extend(changes.map(|entry| entry.index));
+            self.conf_changes.extend(changes.map(|entry| entry.index));
         }
         Ok(())
     }
 
     pub(crate) fn first_index(&self) -> u64 {
-        match self.base {
+        match self.unstable_snapshot {
             Some((index, _)) => index + 1,
             None => self.storage.first_index(),
         }
     }
 
     pub(crate) fn last_index(&self) -> u64 {
-        self.offset + self.tail.len() as u64 - 1
+        self.offset + self.unstable.len() as u64 - 1
     }
 
     /// Returns the commit index that may be applied locally and sent to other nodes.
@@ -169,22 +169,22 @@ impl<S: Storage> Log<S> {
 
     /// Returns the highest index known to be committed by a quorum. This value goes into the hard
     /// state. It must not be applied or sent to other nodes: use [`Log::committed`] for that.
-    pub(crate) fn agreed(&self) -> u64 {
-        self.agreed
+    pub(crate) fn quorum_committed(&self) -> u64 {
+        self.quorum_committed
     }
 
     /// Returns the index of the first conf change that the durable commit index does not cover.
     #[cfg(any(debug_assertions, feature = "sim"))]
-    pub(crate) fn unsynced_change(&self) -> Option<u64> {
-        self.changes.front().copied()
+    pub(crate) fn unsynced_conf_change(&self) -> Option<u64> {
+        self.conf_changes.front().copied()
     }
 
     /// Returns whether the commit index needs an fsync, because it has reached a conf change that
     /// no in-flight write covers.
     pub(crate) fn must_sync_commit(&self) -> bool {
         let written = self.writes.back().map_or(0, |write| write.hard_state.commit);
-        let change = self.changes.front();
-        change.is_some_and(|&change| change <= self.agreed && written < change)
+        let change = self.conf_changes.front();
+        change.is_some_and(|&change| change <= self.quorum_committed && written < change)
     }
 
     pub(crate) fn applied(&self) -> u64 {
@@ -201,13 +201,13 @@ impl<S: Storage> Log<S> {
     }
 
     #[cfg(any(debug_assertions, feature = "sim"))]
-    pub(crate) fn handed(&self) -> u64 {
-        self.handed
+    pub(crate) fn submitted(&self) -> u64 {
+        self.submitted
     }
 
     /// Returns whether a received snapshot is not yet known to be durable.
-    pub(crate) fn has_snapshot_under_way(&self) -> bool {
-        self.base.is_some()
+    pub(crate) fn has_unstable_snapshot(&self) -> bool {
+        self.unstable_snapshot.is_some()
     }
 
     /// Returns the term of the entry at `index`, or 0 for index 0. Fails with the same errors as
@@ -217,13 +217,13 @@ impl<S: Storage> Log<S> {
             return Ok(0);
         }
         if self.offset <= index {
-            let entry = self.tail.get((index - self.offset) as usize);
+            let entry = self.unstable.get((index - self.offset) as usize);
             return entry.map(|entry| entry.term).ok_or(StorageError::Unavailable);
         }
         if index + 1 == self.offset && self.term_before != 0 {
             return Ok(self.term_before);
         }
-        match self.base {
+        match self.unstable_snapshot {
             Some((base, term)) if index == base => Ok(term),
             Some((base, _)) if index < base => Err(StorageError::Compacted),
             _ => self.storage.term(index),
@@ -235,10 +235,10 @@ impl<S: Storage> Log<S> {
     }
 
     /// Returns whether the log contains an entry with this index and term.
-    pub(crate) fn has(&self, index: u64, term: u64) -> Result<bool, StorageError> {
+    pub(crate) fn match_term(&self, index: u64, term: u64) -> Result<bool, StorageError> {
         match self.term(index) {
             Ok(found) => Ok(found == term),
-            Err(StorageError::Failed(why)) => Err(StorageError::Failed(why)),
+            Err(StorageError::Failed(reason)) => Err(StorageError::Failed(reason)),
             Err(StorageError::Compacted | StorageError::Unavailable) => Ok(false),
         }
     }
@@ -251,12 +251,15 @@ impl<S: Storage> Log<S> {
         high: u64,
         max_bytes: usize,
     ) -> Result<Vec<Entry>, StorageError> {
-        debug_assert!(low < high && high <= self.last_index() + 1, "range {low}..{high} is empty or past the end of the log");
-        if self.base.is_some_and(|(base, _)| low <= base) {
+        debug_assert!(
+            low < high && high <= self.last_index() + 1,
+            "range {low}..{high} is empty or past the end of the log"
+        );
+        if self.unstable_snapshot.is_some_and(|(base, _)| low <= base) {
             return Err(StorageError::Compacted);
         }
         if self.offset <= low {
-            return Ok(self.tail_range(low, high, max_bytes));
+            return Ok(self.unstable_range(low, high, max_bytes));
         }
         let mut entries = self.storage.entries(low, high.min(self.offset), max_bytes)?;
         // In-flight writes only replace entries from `offset` onwards, so the stored entries are
@@ -264,43 +267,43 @@ impl<S: Storage> Log<S> {
         if self.offset < high && entries.len() as u64 == self.offset - low {
             let cost: usize = entries.iter().map(Entry::cost).sum();
             let left = max_bytes.saturating_sub(cost);
-            if self.tail.front().is_some_and(|entry| entry.cost() <= left) {
-                entries.extend(self.tail_range(self.offset, high, left));
+            if self.unstable.front().is_some_and(|entry| entry.cost() <= left) {
+                entries.extend(self.unstable_range(self.offset, high, left));
             }
         }
         Ok(entries)
     }
 
-    fn tail_range(&self, low: u64, high: u64, max_bytes: usize) -> Vec<Entry> {
+    fn unstable_range(&self, low: u64, high: u64, max_bytes: usize) -> Vec<Entry> {
         let range = (low - self.offset) as usize..(high - self.offset) as usize;
-        let count = count_within(self.tail.range(range.clone()), max_bytes);
-        self.tail.range(range.start..range.start + count).cloned().collect()
+        let count = count_within(self.unstable.range(range.clone()), max_bytes);
+        self.unstable.range(range.start..range.start + count).cloned().collect()
     }
 
     /// Appends an entry to the end of the log.
     pub(crate) fn push(&mut self, entry: Entry) {
         debug_assert_eq!(entry.index, self.last_index() + 1, "log indexes must be contiguous");
         if entry.kind == EntryKind::ConfChange {
-            self.changes.push_back(entry.index);
+            self.conf_changes.push_back(entry.index);
         }
-        self.tail.push_back(entry);
+        self.unstable.push_back(entry);
     }
 
     /// Removes all entries from `index` onwards.
     pub(crate) fn truncate(&mut self, index: u64) {
-        debug_assert!(self.agreed < index, "cannot truncate committed entries");
-        while self.changes.pop_back_if(|change| index <= *change).is_some() {}
+        debug_assert!(self.quorum_committed < index, "cannot truncate committed entries");
+        while self.conf_changes.pop_back_if(|change| index <= *change).is_some() {}
         if index < self.offset {
-            self.tail.clear();
+            self.unstable.clear();
             (self.offset, self.term_before) = (index, 0);
         } else {
-            self.tail.truncate((index - self.offset) as usize);
+            self.unstable.truncate((index - self.offset) as usize);
         }
         let last = index - 1;
-        if last < self.handed {
+        if last < self.submitted {
             sometimes!("raft: in-flight write is truncated");
         }
-        self.handed = self.handed.min(last);
+        self.submitted = self.submitted.min(last);
         self.persisted = self.persisted.min(last);
         for write in &mut self.writes {
             write.last = write.last.min(last);
@@ -312,7 +315,10 @@ impl<S: Storage> Log<S> {
     ///
     /// If an entry conflicts with a committed entry, returns `Ok(Err(index))` and leaves the log
     /// unchanged.
-    pub(crate) fn merge(&mut self, entries: Vec<Entry>) -> Result<Result<(), u64>, StorageError> {
+    pub(crate) fn truncate_and_append(
+        &mut self,
+        entries: Vec<Entry>,
+    ) -> Result<Result<(), u64>, StorageError> {
         let last = self.last_index();
         let mut from = entries.len();
         for (at, entry) in entries.iter().enumerate() {
@@ -323,8 +329,8 @@ impl<S: Storage> Log<S> {
             if entry.index < self.first_index() {
                 continue; // Compacted entries are committed, so they match.
             }
-            if !self.has(entry.index, entry.term)? {
-                if entry.index <= self.agreed {
+            if !self.match_term(entry.index, entry.term)? {
+                if entry.index <= self.quorum_committed {
                     return Ok(Err(entry.index));
                 }
                 sometimes!("raft: conflicting entries truncated");
@@ -346,13 +352,17 @@ impl<S: Storage> Log<S> {
     /// Returns the index and term of the last entry at or before `index` whose term is at most
     /// `term`. This is the last point at which a log with `term` at `index` can match this one. If
     /// the search reaches compacted entries, it stops and returns term 0 for unknown.
-    pub(crate) fn meet(&self, index: u64, term: u64) -> Result<(u64, u64), StorageError> {
+    pub(crate) fn find_conflict_by_term(
+        &self,
+        index: u64,
+        term: u64,
+    ) -> Result<(u64, u64), StorageError> {
         let mut index = index.min(self.last_index());
         loop {
             match self.term(index) {
                 Ok(found) if found <= term => return Ok((index, found)),
                 Ok(_) => index -= 1, // Cannot underflow, because `term(0)` is 0.
-                Err(StorageError::Failed(why)) => return Err(StorageError::Failed(why)),
+                Err(StorageError::Failed(reason)) => return Err(StorageError::Failed(reason)),
                 Err(StorageError::Compacted | StorageError::Unavailable) => return Ok((index, 0)),
             }
         }
@@ -373,33 +383,36 @@ impl<S: Storage> Log<S> {
     /// The commit index never decreases.
     pub(crate) fn commit_to(&mut self, index: u64) -> bool {
         debug_assert!(index <= self.last_index(), "cannot commit past the end of the log");
-        self.agreed = self.agreed.max(index);
+        self.quorum_committed = self.quorum_committed.max(index);
         let before = self.committed;
-        let change = self.changes.front().filter(|_| !mutant!("acts_on_unsynced_change"));
-        let until = change.map_or(self.agreed, |change| change - 1);
-        self.committed = self.committed.max(self.agreed.min(until));
+        let change = self.conf_changes.front().filter(|_| !mutant!("acts_on_unsynced_change"));
+        let until = change.map_or(self.quorum_committed, |change| change - 1);
+        self.committed = self.committed.max(self.quorum_committed.min(until));
         before < self.committed
     }
 
     /// Records that commit index `index` is durable, which lets `committed` advance past the conf
     /// changes that it covers.
-    fn commit_is_durable(&mut self, index: u64) {
+    fn advance_durable_commit(&mut self, index: u64) {
         self.durable_commit = self.durable_commit.max(index);
-        while self.changes.pop_front_if(|change| *change <= self.durable_commit).is_some() {}
-        self.commit_to(self.agreed);
+        while self.conf_changes.pop_front_if(|change| *change <= self.durable_commit).is_some() {}
+        self.commit_to(self.quorum_committed);
     }
 
     /// Replaces the entire log with `snapshot`.
     pub(crate) fn restore(&mut self, snapshot: Snapshot) {
         let (index, term) = (snapshot.meta.index, snapshot.meta.term);
-        debug_assert!(self.agreed < index, "snapshot must be newer than the commit index");
-        self.truncate(self.agreed + 1);
-        self.changes.clear();
-        self.tail.clear();
+        debug_assert!(
+            self.quorum_committed < index,
+            "snapshot must be newer than the commit index"
+        );
+        self.truncate(self.quorum_committed + 1);
+        self.conf_changes.clear();
+        self.unstable.clear();
         (self.offset, self.term_before) = (index + 1, term);
-        self.base = Some((index, term));
-        self.handed = index;
-        (self.agreed, self.committed) = (index, index);
+        self.unstable_snapshot = Some((index, term));
+        self.submitted = index;
+        (self.quorum_committed, self.committed) = (index, index);
         // The snapshot includes the effects of all entries up to `index`, so they need no delivery.
         self.delivered = index;
         self.held = None;
@@ -408,22 +421,28 @@ impl<S: Storage> Log<S> {
 
     /// Returns whether any entries or a snapshot still have to be submitted to the driver for
     /// persisting.
-    pub(crate) fn has_unhanded(&self) -> bool {
-        self.handed < self.last_index() || self.pending_snapshot.is_some()
+    pub(crate) fn has_unsubmitted(&self) -> bool {
+        self.submitted < self.last_index() || self.pending_snapshot.is_some()
     }
 
     /// Returns the entries and snapshot to persist next, and marks them as submitted.
-    pub(crate) fn hand_out(&mut self) -> (Vec<Entry>, Option<Snapshot>) {
+    pub(crate) fn submit_unstable(&mut self) -> (Vec<Entry>, Option<Snapshot>) {
         let snapshot = self.pending_snapshot.take().map(|snapshot| *snapshot);
-        let start = (self.handed + 1).saturating_sub(self.offset) as usize;
-        let entries: Vec<Entry> = self.tail.range(start..).cloned().collect();
-        self.handed = self.last_index();
+        let start = (self.submitted + 1).saturating_sub(self.offset) as usize;
+        let entries: Vec<Entry> = self.unstable.range(start..).cloned().collect();
+        self.submitted = self.last_index();
         (entries, snapshot)
     }
 
     /// Records the in-flight write of Ready `number`, which covers everything submitted so far.
-    pub(crate) fn write(&mut self, number: u64, snapshot: u64, hard_state: HardState, since: u64) {
-        let last = self.handed;
+    pub(crate) fn track_write(
+        &mut self,
+        number: u64,
+        snapshot: u64,
+        hard_state: HardState,
+        since: u64,
+    ) {
+        let last = self.submitted;
         self.writes.push_back(Write { number, last, snapshot, hard_state, since });
     }
 
@@ -438,21 +457,21 @@ impl<S: Storage> Log<S> {
         while self.writes.front().is_some_and(|write| write.number <= number) {
             let Some(write) = self.writes.pop_front() else { break };
             confirmed.hard_state = Some(write.hard_state);
-            if self.base.is_some_and(|(index, _)| index == write.snapshot) {
-                self.base = None;
+            if self.unstable_snapshot.is_some_and(|(index, _)| index == write.snapshot) {
+                self.unstable_snapshot = None;
                 self.applied = self.applied.max(write.snapshot);
             }
             // While a snapshot is unstable, earlier writes refer to the log that it replaced and
             // must not advance `persisted`.
-            if self.base.is_none() {
+            if self.unstable_snapshot.is_none() {
                 self.persisted = self.persisted.max(write.last);
             }
         }
         if let Some(hard_state) = confirmed.hard_state {
-            self.commit_is_durable(hard_state.commit);
+            self.advance_durable_commit(hard_state.commit);
         }
         let durable = (self.persisted + 1).saturating_sub(self.offset) as usize;
-        if let Some(last) = self.tail.drain(..durable.min(self.tail.len())).next_back() {
+        if let Some(last) = self.unstable.drain(..durable.min(self.unstable.len())).next_back() {
             self.term_before = last.term;
         }
         self.offset += durable as u64;
@@ -508,11 +527,11 @@ impl<S: Storage> Log<S> {
     }
 
     /// Frees empty buffers whose capacity exceeds `max_capacity`, to save memory in idle groups.
-    pub(crate) fn shrink(&mut self, kept: usize) {
-        if self.tail.is_empty() && kept < self.tail.capacity() {
-            self.tail = VecDeque::new();
+    pub(crate) fn shrink(&mut self, max_capacity: usize) {
+        if self.unstable.is_empty() && max_capacity < self.unstable.capacity() {
+            self.unstable = VecDeque::new();
         }
-        if self.writes.is_empty() && kept < self.writes.capacity() {
+        if self.writes.is_empty() && max_capacity < self.writes.capacity() {
             self.writes = VecDeque::new();
         }
     }

@@ -132,9 +132,9 @@ impl ConfState {
         if self.learners.iter().any(|&id| self.is_voter(id)) {
             return Err("a node is both a learner and a voter");
         }
-        let next_votes =
+        let is_outgoing_only =
             |id: &u64| contains(&self.voters_outgoing, *id) && !contains(&self.voters, *id);
-        if !self.learners_next.iter().all(next_votes) {
+        if !self.learners_next.iter().all(is_outgoing_only) {
             return Err("learners_next contains a node that is not an outgoing-only voter");
         }
         if self.auto_leave && !self.is_joint() {
@@ -168,7 +168,7 @@ impl ConfState {
             }
         }
         for single in change.changes.iter().filter(|single| single.id != 0) {
-            next.make(*single);
+            next.apply_single(*single);
         }
         if change.is_joint() && next.voters.is_empty() {
             return Err("cannot remove the last voter");
@@ -176,7 +176,7 @@ impl ConfState {
         Ok(next)
     }
 
-    fn make(&mut self, single: ConfChangeSingle) {
+    fn apply_single(&mut self, single: ConfChangeSingle) {
         let ConfChangeSingle { kind, id } = single;
         match kind {
             ConfChangeKind::AddVoter => {
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joint_state_keeps_the_old_voters_until_it_is_left() {
+    fn joint_config_keeps_outgoing_voters_until_left() {
         let start = ConfState::of_voters([1, 2, 3]);
         let joint = start
             .after(&change(Transition::Auto, &[(AddVoter, 4), (Remove, 1), (AddLearner, 2)]))
@@ -311,7 +311,10 @@ mod tests {
         assert_eq!((&joint.learners[..], &joint.learners_next[..]), (&[][..], &[2][..]));
         assert!(joint.auto_leave && joint.check().is_ok());
         assert_eq!(joint.members(), [1, 2, 3, 4]);
-        assert!(joint.after(&ConfChange::single(AddVoter, 5)).is_err(), "changes must be rejected while the configuration is joint");
+        assert!(
+            joint.after(&ConfChange::single(AddVoter, 5)).is_err(),
+            "changes must be rejected while the configuration is joint"
+        );
 
         let left = joint.after(&ConfChange::leave()).unwrap();
         assert_eq!((&left.voters[..], &left.learners[..]), (&[3, 4][..], &[2][..]));
@@ -320,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_step_changes_one_member_and_repeats_change_nothing() {
+    fn simple_change_affects_one_member_and_is_idempotent() {
         let start = ConfState::of_voters([1, 2]);
         let added = start.after(&ConfChange::single(AddLearner, 3)).unwrap();
         assert_eq!((added.is_learner(3), added.is_voter(3)), (true, false));
@@ -333,14 +336,14 @@ mod tests {
     }
 
     #[test]
-    fn a_group_does_not_lose_its_last_voter_by_a_joint_change() {
+    fn joint_change_cannot_remove_last_voter() {
         let start = ConfState::of_voters([1]);
         assert!(start.after(&change(Transition::JointExplicit, &[(Remove, 1)])).is_err());
         assert!(start.after(&ConfChange::single(Remove, 1)).unwrap().voters.is_empty());
     }
 
     #[test]
-    fn what_is_encoded_is_decoded_and_nothing_else_is() {
+    fn conf_change_round_trips_and_rejects_wrong_length() {
         let mut all =
             change(Transition::JointExplicit, &[(AddVoter, 1), (AddLearner, 2), (Remove, 3)]);
         all.context = Bytes::from_static(b"why");

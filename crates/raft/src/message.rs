@@ -212,18 +212,24 @@ impl Message {
             | MessageBody::PreVote { last_index, last_term, commit, commit_term } => {
                 check_numbers(&[*last_index, *last_term, *commit_term])?;
                 if self.term < *last_term {
-                    return Err(Error::Malformed("candidate's last log term exceeds the message term"));
+                    return Err(Error::Malformed(
+                        "candidate's last log term exceeds the message term",
+                    ));
                 }
                 match commit <= last_index {
                     true => Ok(()),
-                    false => Err(Error::Malformed("candidate's commit index exceeds its last index")),
+                    false => {
+                        Err(Error::Malformed("candidate's commit index exceeds its last index"))
+                    }
                 }
             }
             MessageBody::Committed { index, term } => {
                 check_numbers(&[*index])?;
                 match 0 < *index && 0 < *term && *term <= self.term {
                     true => Ok(()),
-                    false => Err(Error::Malformed("committed entry has index 0, term 0 or a term above the message term")),
+                    false => Err(Error::Malformed(
+                        "committed entry has index 0, term 0 or a term above the message term",
+                    )),
                 }
             }
             MessageBody::Heartbeat { commit, round } => check_numbers(&[*commit, *round]),
@@ -261,7 +267,9 @@ impl Message {
         let (mut last_index, mut last_term) = (index, log_term);
         for entry in entries {
             if entry.index != last_index + 1 || entry.term == 0 || entry.term < last_term {
-                return Err(Error::Malformed("append entries have an index gap, term 0 or a decreasing term"));
+                return Err(Error::Malformed(
+                    "append entries have an index gap, term 0 or a decreasing term",
+                ));
             }
             (last_index, last_term) = (entry.index, entry.term);
         }

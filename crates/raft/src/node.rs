@@ -11,7 +11,7 @@ use crate::{
     config::{Config, ReadMode},
     entry::{Entry, EntryKind, HardState},
     error::{Error, ProposeError},
-    invariants::Audit,
+    invariants::InvariantState,
     log::{self, Log},
     membership::{ConfChange, ConfState},
     message::{Message, MessageBody, RejectHint},
@@ -52,35 +52,35 @@ pub struct Node<S, R> {
     /// Ticks since the last message from any leader. While this is below `election_ticks`, the node
     /// has promised not to vote. Leases depend on that promise, so it ends only with time and not
     /// with a term change.
-    pub(crate) leader_silent: u32,
+    pub(crate) ticks_since_leader: u32,
 
     /// The highest commit index reported by another node.
-    pub(crate) told_commit: u64,
+    pub(crate) peer_commit: u64,
 
     /// Read index requests that were forwarded to the leader and await a response.
-    pub(crate) forwarded: Vec<Forwarded>,
+    pub(crate) forwarded: Vec<ForwardedRead>,
     /// The id for the next forwarded read index request.
     pub(crate) next_read_id: u64,
 
     pub(crate) messages: Vec<Message>,
     pub(crate) messages_after_persist: Vec<Message>,
     pub(crate) reads: Vec<ReadState>,
-    pub(crate) reads_refused: Vec<u64>,
+    pub(crate) reads_rejected: Vec<u64>,
     /// The sequence number of the last Ready.
     pub(crate) ready_number: u64,
     /// The hard state and role most recently returned in a Ready.
-    pub(crate) said_hard_state: HardState,
-    pub(crate) said_role: RoleState,
+    pub(crate) prev_hard_state: HardState,
+    pub(crate) prev_role: RoleState,
     #[cfg_attr(
         not(any(debug_assertions, feature = "sim")),
         expect(dead_code, reason = "only read when invariant checks are compiled in")
     )]
-    pub(crate) audit: Audit,
+    pub(crate) invariant_state: InvariantState,
 }
 
 /// A read index request that a follower has forwarded to the leader.
 #[derive(Debug)]
-pub(crate) struct Forwarded {
+pub(crate) struct ForwardedRead {
     pub(crate) id: u64,
     pub(crate) context: u64,
     pub(crate) since: u64,
@@ -136,7 +136,7 @@ pub struct PeerStatus {
     /// Whether the member has responded since the last quorum check.
     pub is_active: bool,
     /// Ticks since the member's last response. Always 0 for the leader itself.
-    pub silent_ticks: u64,
+    pub ticks_since_contact: u64,
 }
 
 /// The replication state of a follower.
@@ -164,14 +164,16 @@ impl<S: Storage, R: Rng> Node<S, R> {
             conf.check().map_err(Error::State)?;
         }
         let mut log = Log::new(storage, hard_state.commit, config.applied).map_err(Error::State)?;
-        log.find_changes(config.max_apply_bytes)?;
+        log.find_conf_changes(config.max_apply_bytes)?;
         if hard_state.term < log.last_term()? {
-            return Err(Error::State("hard state term is below the last log term: the hard state was lost"));
+            return Err(Error::State(
+                "hard state term is below the last log term: the hard state was lost",
+            ));
         }
         // Read request ids must not repeat after a restart. They are not persisted, so start from a
         // random epoch.
         let epoch = u64::from(rng.range(0, u32::MAX));
-        let said_hard_state = HardState { commit: log.committed(), ..hard_state };
+        let prev_hard_state = HardState { commit: log.committed(), ..hard_state };
         // Before the restart, this node may have promised not to vote, and a leader's lease may
         // still depend on that. A stored vote for itself does not rule this out, because another
         // candidate may have won.
@@ -189,22 +191,22 @@ impl<S: Storage, R: Rng> Node<S, R> {
             now: 0,
             election_elapsed: 0,
             election_timeout: 0,
-            leader_silent: if has_promised { 0 } else { config.election_ticks },
-            told_commit: 0,
+            ticks_since_leader: if has_promised { 0 } else { config.election_ticks },
+            peer_commit: 0,
             forwarded: Vec::new(),
             next_read_id: epoch << 32,
             messages: Vec::new(),
             messages_after_persist: Vec::new(),
             reads: Vec::new(),
-            reads_refused: Vec::new(),
+            reads_rejected: Vec::new(),
             ready_number: 0,
-            said_hard_state,
-            said_role: RoleState::default(),
-            audit: Audit::default(),
+            prev_hard_state,
+            prev_role: RoleState::default(),
+            invariant_state: InvariantState::default(),
             config,
         };
-        if has_promised && node.is_alone() {
-            node.leader_silent = node.config.election_ticks;
+        if has_promised && node.is_sole_voter() {
+            node.ticks_since_leader = node.config.election_ticks;
         }
         node.reset_election_timeout();
         node.check_invariants();
@@ -215,7 +217,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// ticks before any other input.
     pub fn tick(&mut self) {
         self.now += 1;
-        self.leader_silent = self.leader_silent.saturating_add(1);
+        self.ticks_since_leader = self.ticks_since_leader.saturating_add(1);
         match self.role {
             Role::Leader(_) => self.tick_leader(),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => self.tick_election(),
@@ -234,8 +236,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// A leader drops its lease, which is measured in ticks, and must contact a quorum before the
     /// next read. It sends its next heartbeat one full interval after ticks resume. A follower
     /// keeps its promise not to vote.
-    pub fn rest(&mut self) {
-        self.forget_lease();
+    pub fn hibernate(&mut self) {
+        self.invalidate_lease();
         if let Role::Leader(leader) = &mut self.role {
             leader.heartbeat_elapsed = 0;
         }
@@ -252,24 +254,24 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Advances a non-leader's election timers by `ticks` that elapsed during hibernation without
     /// contact from the leader. Does nothing on a leader.
-    pub fn hear_silence(&mut self, ticks: u32) {
+    pub fn add_missed_ticks(&mut self, ticks: u32) {
         if !matches!(self.role, Role::Leader(_)) {
-            self.leader_silent = self.leader_silent.saturating_add(ticks);
+            self.ticks_since_leader = self.ticks_since_leader.saturating_add(ticks);
             self.election_elapsed = self.election_elapsed.saturating_add(ticks);
         }
     }
 
     /// Returns whether the node may need ticks to make progress. That is the case during pending
     /// reads, a leader transfer, a conf change or an election, and while no leader is known.
-    pub fn is_changing(&self) -> bool {
-        let is_leading = self.role.leader().is_some_and(|leader| {
+    pub fn needs_ticks(&self) -> bool {
+        let has_pending_leader_work = self.role.leader().is_some_and(|leader| {
             leader.transfer.is_some()
                 || leader.removed_at.is_some()
                 || self.log.held().is_some()
                 || 0 < leader.reads.len()
         });
         let is_electing = matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_));
-        is_leading || is_electing || self.conf.is_joint() || self.leader == 0
+        has_pending_leader_work || is_electing || self.conf.is_joint() || self.leader == 0
     }
 
     /// Processes a message from a peer. A message that is rejected with an [`Error`] may advance
@@ -285,12 +287,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if message.to != self.config.id {
             return Err(Error::Misrouted { to: message.to, id: self.config.id });
         }
-        if !self.catch_up_with_term(&message) {
+        if !self.check_message_term(&message) {
             return Ok(());
         }
         let Message { from, term, body, .. } = message;
         if body.is_from_leader() {
-            self.hear_leader(from)?;
+            self.record_leader_contact(from)?;
         }
         match body {
             MessageBody::Append { index, log_term, entries, commit } => {
@@ -371,7 +373,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Panics if `index` has not been delivered in a Ready.
     pub fn applied(&mut self, index: u64) {
         self.log.apply_to(index);
-        self.leave_joint_state();
+        self.maybe_leave_joint();
         self.check_invariants();
     }
 
@@ -409,9 +411,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
             committed: progress.committed,
             kind: progress.kind(),
             is_active: progress.is_active,
-            silent_ticks: match progress.id == self.config.id {
+            ticks_since_contact: match progress.id == self.config.id {
                 true => 0,
-                false => self.now.saturating_sub(progress.heard_at),
+                false => self.now.saturating_sub(progress.last_contact),
             },
         })
     }
@@ -449,7 +451,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Returns whether the voters for which `agrees` is true form a quorum. A joint configuration
     /// needs a majority of both voter sets.
     pub fn is_quorum(&self, agrees: impl Fn(u64) -> bool) -> bool {
-        quorum::agree(&self.conf, agrees)
+        quorum::has_quorum(&self.conf, agrees)
     }
 
     /// Returns the term of the entry at `index`, or `None` if it is unavailable.
@@ -469,7 +471,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Compares the message's term with the local term, and becomes a follower if the message
     /// starts a newer term. Returns whether the message should be processed further.
-    fn catch_up_with_term(&mut self, message: &Message) -> bool {
+    fn check_message_term(&mut self, message: &Message) -> bool {
         if message.term == self.term {
             return true;
         }
@@ -478,7 +480,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             if matches!(message.body, MessageBody::Committed { .. }) {
                 return true;
             }
-            self.answer_the_past(message);
+            self.respond_to_stale_term(message);
             return false;
         }
         match &message.body {
@@ -501,7 +503,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Responds to a request from a stale term, so that the sender learns the current term. Other
     /// stale messages are ignored.
-    fn answer_the_past(&mut self, message: &Message) {
+    fn respond_to_stale_term(&mut self, message: &Message) {
         let body = match message.body {
             MessageBody::Append { .. } => {
                 // No follower rejects index 0, so the sender ignores this response if it has since
@@ -537,11 +539,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     /// Appends an entry in the leader's current term and returns its index.
-    pub(crate) fn append_own(&mut self, kind: EntryKind, data: Bytes) -> u64 {
+    pub(crate) fn append_entry(&mut self, kind: EntryKind, data: Bytes) -> u64 {
         let index = self.log.last_index() + 1;
         self.log.push(Entry { term: self.term, index, kind, data });
         if let Role::Leader(leader) = &mut self.role {
-            leader.appended.note(index, self.now);
+            leader.append_times.record(index, self.now);
         }
         index
     }

@@ -26,16 +26,16 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub fn has_ready(&self) -> bool {
         !self.messages.is_empty()
             || !self.messages_after_persist.is_empty()
-            || self.log.has_unhanded()
+            || self.log.has_unsubmitted()
             || self.log.deliverable().is_some()
             || self.log.held().is_some_and(|index| self.is_removal_known(index))
             || !self.reads.is_empty()
-            || !self.reads_refused.is_empty()
-            || self.has_new_promise()
+            || !self.reads_rejected.is_empty()
+            || self.has_new_term_or_vote()
             || self.log.must_sync_commit()
-            || self.role() != self.said_role
+            || self.role() != self.prev_role
             || self.has_appends()
-            || self.wants_round()
+            || self.needs_read_round()
     }
 
     /// Returns the pending work. See [`Ready`] for its four steps.
@@ -51,21 +51,23 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
         let hard_state = self.hard_state();
         let role = self.role();
-        let has_new_promise = self.has_new_promise();
-        let (entries, snapshot) = self.log.hand_out();
-        let is_news = has_new_promise || snapshot.is_some() || self.log.must_sync_commit();
-        let must_sync = is_news || !entries.is_empty();
-        let is_far = self.said_hard_state.commit + COMMIT_LAG <= hard_state.commit;
-        let mut said = (is_news || must_sync && is_far).then_some(hard_state);
-        self.said_hard_state = said.unwrap_or(self.said_hard_state);
+        let has_new_term_or_vote = self.has_new_term_or_vote();
+        let (entries, snapshot) = self.log.submit_unstable();
+        let must_write_hard_state =
+            has_new_term_or_vote || snapshot.is_some() || self.log.must_sync_commit();
+        let must_sync = must_write_hard_state || !entries.is_empty();
+        let is_commit_lagging = self.prev_hard_state.commit + COMMIT_LAG <= hard_state.commit;
+        let mut new_hard_state =
+            (must_write_hard_state || must_sync && is_commit_lagging).then_some(hard_state);
+        self.prev_hard_state = new_hard_state.unwrap_or(self.prev_hard_state);
         if must_sync {
             let index = snapshot.as_ref().map_or(0, |snapshot| snapshot.meta.index);
-            self.log.write(number, index, self.said_hard_state, self.now);
+            self.log.track_write(number, index, self.prev_hard_state, self.now);
         }
         if mutant!("ignore_vote_persistence")
-            && let Some(said) = &mut said
+            && let Some(new_hard_state) = &mut new_hard_state
         {
-            said.vote = 0;
+            new_hard_state.vote = 0;
         }
 
         let mut messages = std::mem::take(&mut self.messages);
@@ -78,7 +80,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             }
         }
         let committed = self.deliver();
-        self.no_longer_uncommitted(&committed);
+        self.reduce_uncommitted_size(&committed);
         if mutant!("conf_change_applied_twice")
             && committed.last().is_some_and(|entry| entry.kind == EntryKind::ConfChange)
         {
@@ -86,7 +88,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         let ready = Ready {
             number,
-            hard_state: said,
+            hard_state: new_hard_state,
             entries,
             snapshot,
             must_sync,
@@ -94,10 +96,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
             messages_after_persist,
             committed,
             reads: std::mem::take(&mut self.reads),
-            reads_refused: std::mem::take(&mut self.reads_refused),
-            role: (role != self.said_role).then_some(role),
+            reads_rejected: std::mem::take(&mut self.reads_rejected),
+            role: (role != self.prev_role).then_some(role),
         };
-        self.said_role = role;
+        self.prev_role = role;
         self.check_invariants();
         ready
     }
@@ -112,13 +114,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return Vec::new();
         }
         let mut entries = self.log.next_to_deliver(self.config.max_apply_bytes);
-        let waits =
+        let must_hold =
             |entry: &Entry| self.removes_this_node(entry) && !self.is_removal_known(entry.index);
-        let held = entries.iter().position(waits).map(|at| entries.drain(at..).next());
+        let held = entries.iter().position(must_hold).map(|at| entries.drain(at..).next());
         let held = held.flatten().map(|entry| entry.index);
         if held.is_some() {
             sometimes!("raft: own removal held back until peers know it is committed");
-            self.look();
+            self.schedule_appends();
         }
         self.log.deliver(entries.len(), held);
         entries
@@ -133,7 +135,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let before = self.log.committed();
         let confirmed = self.log.persist(number);
         if before < self.log.committed() {
-            self.tell_committed();
+            self.announce_durable_commit();
         }
         if let Some(HardState { term, vote, .. }) = confirmed.hard_state
             && term == self.term
@@ -144,7 +146,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if self.log.oldest_write().is_some() {
             sometimes!("raft: multiple Readies in flight");
         }
-        self.note_own_progress();
+        self.update_own_progress();
         self.advance_commit();
         self.check_invariants();
     }
@@ -152,9 +154,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Announces a commit index that advanced because it became durable. A leader notifies its
     /// followers. A follower notifies its leader, which may be waiting for that before it applies
     /// its own removal.
-    fn tell_committed(&mut self) {
+    fn announce_durable_commit(&mut self) {
         match self.role {
-            Role::Leader(_) => self.look(),
+            Role::Leader(_) => self.schedule_appends(),
             Role::Follower if self.leader != 0 => {
                 let (index, commit) = (self.log.committed(), self.log.committed());
                 let body = MessageBody::AppendResponse { index, commit, reject: None };
@@ -166,12 +168,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Returns whether the term or vote has changed since the hard state was last returned in a
     /// Ready.
-    fn has_new_promise(&self) -> bool {
-        let said = self.said_hard_state;
-        (self.term, self.vote) != (said.term, said.vote)
+    fn has_new_term_or_vote(&self) -> bool {
+        let new_hard_state = self.prev_hard_state;
+        (self.term, self.vote) != (new_hard_state.term, new_hard_state.vote)
     }
 
     pub(crate) fn hard_state(&self) -> HardState {
-        HardState { term: self.term, vote: self.vote, commit: self.log.agreed() }
+        HardState { term: self.term, vote: self.vote, commit: self.log.quorum_committed() }
     }
 }

@@ -36,12 +36,12 @@ pub(crate) struct Progress {
     ///
     /// If the network reorders messages, the follower rejects appends that arrive early. Resending
     /// a full window after each rejection would cause ever more rejections.
-    pub(crate) ahead: usize,
+    pub(crate) congestion_window: usize,
     /// Whether the follower has responded since the last quorum check.
     pub(crate) is_active: bool,
     /// The tick of the follower's last response. Initially, the tick at which the leader started
     /// tracking the follower.
-    pub(crate) heard_at: u64,
+    pub(crate) last_contact: u64,
     /// Whether the follower has reported that it has no configuration and has not been sent a
     /// snapshot since.
     pub(crate) needs_snapshot: bool,
@@ -51,13 +51,13 @@ pub(crate) struct Progress {
 pub(crate) enum ProgressState {
     Probe {
         /// Whether probing is paused until the next append response or heartbeat response.
-        is_waiting: bool,
+        is_paused: bool,
     },
     Replicate {
-        window: Window,
+        inflights: Inflights,
         /// Whether to send an append, even an empty one, to detect lost appends. Set when a lagging
         /// follower responds to a heartbeat.
-        must_ask: bool,
+        must_probe: bool,
     },
     Snapshot {
         /// The index of the in-flight snapshot.
@@ -74,34 +74,35 @@ impl Progress {
             id,
             matched: 0,
             next: last_index + 1,
-            state: ProgressState::Probe { is_waiting: false },
+            state: ProgressState::Probe { is_paused: false },
             committed: 0,
             sent_commit: 0,
             acked_round: 0,
-            ahead: usize::MAX,
+            congestion_window: usize::MAX,
             is_active: true,
-            heard_at: now,
+            last_contact: now,
             needs_snapshot: false,
         }
     }
 
     /// Records a response from the follower at tick `now`.
-    pub(crate) fn hear(&mut self, now: u64) {
+    pub(crate) fn mark_active(&mut self, now: u64) {
         self.is_active = true;
-        self.heard_at = now;
+        self.last_contact = now;
     }
 
     /// Switches to the probe state, starting at `next` but no lower than `matched + 1`.
-    pub(crate) fn become_probe(&mut self, next: u64, is_waiting: bool) {
+    pub(crate) fn become_probe(&mut self, next: u64, is_paused: bool) {
         self.next = next.max(self.matched + 1);
         self.sent_commit = self.committed;
-        self.state = ProgressState::Probe { is_waiting };
+        self.state = ProgressState::Probe { is_paused };
     }
 
     pub(crate) fn become_replicate(&mut self) {
         self.next = self.matched + 1;
         self.sent_commit = self.committed;
-        self.state = ProgressState::Replicate { window: Window::default(), must_ask: false };
+        self.state =
+            ProgressState::Replicate { inflights: Inflights::default(), must_probe: false };
     }
 
     pub(crate) fn become_snapshot(&mut self, index: u64, since: u64) {
@@ -111,26 +112,26 @@ impl Progress {
     }
 
     /// Records that the follower's log matches up to `index`. Returns whether `matched` advanced.
-    pub(crate) fn matches(&mut self, index: u64) -> bool {
-        let is_news = self.matched < index;
+    pub(crate) fn maybe_update(&mut self, index: u64) -> bool {
+        let advanced = self.matched < index;
         self.matched = self.matched.max(index);
         self.next = self.next.max(self.matched + 1);
         // A follower only acknowledges entries once it has a configuration.
         self.needs_snapshot = false;
-        if let ProgressState::Replicate { window, .. } = &mut self.state {
-            window.free_to(self.matched);
+        if let ProgressState::Replicate { inflights, .. } = &mut self.state {
+            inflights.free_to(self.matched);
         }
-        if is_news {
-            self.ahead = self.ahead.saturating_add(1);
+        if advanced {
+            self.congestion_window = self.congestion_window.saturating_add(1);
         }
-        is_news
+        advanced
     }
 
     /// Returns whether the in-flight limits allow pipelining another append with entries.
-    pub(crate) fn may_send_ahead(&self, config: &Config) -> bool {
-        let ProgressState::Replicate { window, .. } = &self.state else { return false };
-        let max_messages = config.max_inflight_messages.min(self.ahead);
-        !window.is_full(max_messages, config.max_inflight_bytes)
+    pub(crate) fn can_pipeline(&self, config: &Config) -> bool {
+        let ProgressState::Replicate { inflights, .. } = &self.state else { return false };
+        let max_messages = config.max_inflight_messages.min(self.congestion_window);
+        !inflights.is_full(max_messages, config.max_inflight_bytes)
     }
 
     pub(crate) fn kind(&self) -> ProgressKind {
@@ -142,25 +143,25 @@ impl Progress {
     }
 
     /// Frees the in-flight buffer if it is empty and its capacity exceeds `max_capacity`.
-    pub(crate) fn shrink(&mut self, kept: usize) {
-        if let ProgressState::Replicate { window, .. } = &mut self.state
-            && window.sent.is_empty()
-            && kept < window.sent.capacity()
+    pub(crate) fn shrink(&mut self, max_capacity: usize) {
+        if let ProgressState::Replicate { inflights, .. } = &mut self.state
+            && inflights.sent.is_empty()
+            && max_capacity < inflights.sent.capacity()
         {
-            window.sent = VecDeque::new();
+            inflights.sent = VecDeque::new();
         }
     }
 }
 
 /// The appends that have been sent to a follower but not yet acknowledged.
 #[derive(Debug, Default)]
-pub(crate) struct Window {
+pub(crate) struct Inflights {
     /// The last index and the size in bytes of each in-flight append.
     sent: VecDeque<(u64, usize)>,
     bytes: usize,
 }
 
-impl Window {
+impl Inflights {
     fn is_full(&self, max_messages: usize, max_bytes: usize) -> bool {
         max_messages <= self.sent.len() || (max_bytes <= self.bytes && !self.sent.is_empty())
     }
@@ -186,24 +187,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_is_full_by_messages_or_by_bytes_and_answers_free_it() {
-        let mut window = Window::default();
-        assert!(!window.is_full(2, 0), "one append should always be allowed");
-        window.add(3, 10);
-        assert!(window.is_full(2, 10) && !window.is_full(2, 11) && window.is_full(1, 100));
-        window.add(5, 10);
-        window.free_to(4);
-        assert_eq!((window.sent.len(), window.bytes), (1, 10));
-        window.free_to(9);
-        assert_eq!((window.sent.len(), window.bytes), (0, 0));
+    fn inflights_enforce_message_and_byte_limits() {
+        let mut inflights = Inflights::default();
+        assert!(!inflights.is_full(2, 0), "one append should always be allowed");
+        inflights.add(3, 10);
+        assert!(inflights.is_full(2, 10) && !inflights.is_full(2, 11) && inflights.is_full(1, 100));
+        inflights.add(5, 10);
+        inflights.free_to(4);
+        assert_eq!((inflights.sent.len(), inflights.bytes), (1, 10));
+        inflights.free_to(9);
+        assert_eq!((inflights.sent.len(), inflights.bytes), (0, 0));
     }
 
     #[test]
-    fn what_is_matched_is_not_sent_again() {
+    fn next_never_drops_to_matched_index() {
         let mut progress = Progress::new(2, 10, 0);
         progress.become_probe(3, false);
-        assert!(progress.matches(7));
-        assert!(!progress.matches(5));
+        assert!(progress.maybe_update(7));
+        assert!(!progress.maybe_update(5));
         assert_eq!((progress.matched, progress.next), (7, 8));
         progress.become_probe(2, true);
         assert_eq!(progress.next, 8);

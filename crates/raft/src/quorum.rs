@@ -6,48 +6,48 @@ use types::marks::mutant;
 use crate::membership::ConfState;
 
 /// Voter sets up to this size are evaluated on the stack, without allocating.
-const STACK: usize = 16;
+const STACK_VOTERS_MAX: usize = 16;
 
 /// The result of counting votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum VoteResult {
     Won,
     Lost,
-    Open,
+    Pending,
 }
 
 /// Returns the largest value that a quorum has reached, where `value` gives each voter's value,
 /// such as its match index. A joint configuration needs a majority of both voter sets.
-pub(crate) fn reached(conf: &ConfState, value: impl Fn(u64) -> u64) -> u64 {
+pub(crate) fn quorum_value(conf: &ConfState, value: impl Fn(u64) -> u64) -> u64 {
     let incoming = if mutant!("learner_counts_in_quorum") {
-        majority_reached(&conf.members(), &value)
+        majority_value(&conf.members(), &value)
     } else {
-        majority_reached(&conf.voters, &value)
+        majority_value(&conf.voters, &value)
     };
     if !conf.is_joint() || mutant!("joint_needs_one_majority_only") {
         return incoming;
     }
-    incoming.min(majority_reached(&conf.voters_outgoing, &value))
+    incoming.min(majority_value(&conf.voters_outgoing, &value))
 }
 
 /// Returns whether `value` is true for a quorum of the voters.
-pub(crate) fn agree(conf: &ConfState, value: impl Fn(u64) -> bool) -> bool {
-    reached(conf, |id| value(id).into()) == 1
+pub(crate) fn has_quorum(conf: &ConfState, value: impl Fn(u64) -> bool) -> bool {
+    quorum_value(conf, |id| value(id).into()) == 1
 }
 
 /// Counts the votes. `vote` returns `Some(true)` for a grant, `Some(false)` for a rejection, and
 /// `None` if the voter has not responded.
-pub(crate) fn tally(conf: &ConfState, vote: impl Fn(u64) -> Option<bool>) -> Outcome {
-    if agree(conf, |id| vote(id) == Some(true)) {
-        Outcome::Won
-    } else if agree(conf, |id| vote(id) != Some(false)) {
-        Outcome::Open
+pub(crate) fn tally(conf: &ConfState, vote: impl Fn(u64) -> Option<bool>) -> VoteResult {
+    if has_quorum(conf, |id| vote(id) == Some(true)) {
+        VoteResult::Won
+    } else if has_quorum(conf, |id| vote(id) != Some(false)) {
+        VoteResult::Pending
     } else {
-        Outcome::Lost
+        VoteResult::Lost
     }
 }
 
-fn majority_reached(voters: &[u64], value: impl Fn(u64) -> u64) -> u64 {
+fn majority_value(voters: &[u64], value: impl Fn(u64) -> u64) -> u64 {
     let pick = |values: &mut [u64]| {
         values.sort_unstable();
         // In ascending order, `n / 2 + 1` values are at or after this position, so a majority has
@@ -56,8 +56,8 @@ fn majority_reached(voters: &[u64], value: impl Fn(u64) -> u64) -> u64 {
     };
     match voters.len() {
         0 => 0,
-        n if n <= STACK => {
-            let mut values = [0; STACK];
+        n if n <= STACK_VOTERS_MAX => {
+            let mut values = [0; STACK_VOTERS_MAX];
             for (slot, &id) in values.iter_mut().zip(voters) {
                 *slot = value(id);
             }
@@ -80,31 +80,31 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_is_more_than_half() {
+    fn majority_is_more_than_half() {
         for n in 1..=20u64 {
             let voters: Vec<u64> = (1..=n).collect();
             let group = conf(&voters, &[]);
             for have in 0..=n {
-                let all = reached(&group, |id| if id <= have { 7 } else { 3 });
+                let all = quorum_value(&group, |id| if id <= have { 7 } else { 3 });
                 assert_eq!(all, if n < 2 * have { 7 } else { 3 }, "{have} of {n} voters");
             }
         }
     }
 
     #[test]
-    fn a_joint_group_needs_both_majorities() {
+    fn joint_quorum_needs_both_majorities() {
         let group = conf(&[1, 2, 3], &[3, 4, 5]);
-        let agree_of = |ids: &[u64]| agree(&group, |id| ids.contains(&id));
-        assert!(agree_of(&[1, 3, 4]) && agree_of(&[1, 2, 4, 5]));
-        assert!(!agree_of(&[1, 2, 3]) && !agree_of(&[3, 4, 5]) && !agree_of(&[1, 2, 4]));
-        assert_eq!(tally(&group, |id| Some(id <= 3)), Outcome::Lost);
-        assert_eq!(tally(&group, |id| (id <= 3).then_some(true)), Outcome::Open);
+        let is_quorum = |ids: &[u64]| has_quorum(&group, |id| ids.contains(&id));
+        assert!(is_quorum(&[1, 3, 4]) && is_quorum(&[1, 2, 4, 5]));
+        assert!(!is_quorum(&[1, 2, 3]) && !is_quorum(&[3, 4, 5]) && !is_quorum(&[1, 2, 4]));
+        assert_eq!(tally(&group, |id| Some(id <= 3)), VoteResult::Lost);
+        assert_eq!(tally(&group, |id| (id <= 3).then_some(true)), VoteResult::Pending);
     }
 
     #[test]
-    fn nobody_agrees_for_a_group_without_voters() {
-        assert!(!agree(&conf(&[], &[]), |_| true));
-        assert_eq!(tally(&conf(&[], &[]), |_| Some(true)), Outcome::Lost);
-        assert_eq!(reached(&conf(&[], &[]), |_| 9), 0);
+    fn config_without_voters_has_no_quorum() {
+        assert!(!has_quorum(&conf(&[], &[]), |_| true));
+        assert_eq!(tally(&conf(&[], &[]), |_| Some(true)), VoteResult::Lost);
+        assert_eq!(quorum_value(&conf(&[], &[]), |_| 9), 0);
     }
 }

@@ -32,11 +32,11 @@ use std::collections::VecDeque;
 use types::marks::{mutant, sometimes};
 
 use crate::{
-    appended::Appended,
+    appended::AppendTimes,
     config::{Config, ReadMode},
     error::{Error, ReadError},
     message::MessageBody,
-    node::{Forwarded, Node, Rng},
+    node::{ForwardedRead, Node, Rng},
     quorum,
     ready::ReadState,
     role::Role,
@@ -45,7 +45,7 @@ use crate::{
 
 /// The maximum number of pending reads per node. Further reads are rejected, so a driver with that
 /// many should batch them into one read index request.
-const WAITING_MAX: usize = 1 << 16;
+const PENDING_READS_MAX: usize = 1 << 16;
 
 /// The maximum number of unconfirmed heartbeat rounds whose send tick is tracked. Older rounds do
 /// not extend the lease, which would have expired by then anyway.
@@ -61,7 +61,7 @@ pub enum Lease {
     /// means the current tick.
     Ticks(u64),
     /// This node is the only voter, so it forms a quorum by itself.
-    Alone,
+    SoleVoter,
 }
 
 /// A leader's pending reads and lease state.
@@ -77,7 +77,7 @@ pub(crate) struct Reads {
     /// onwards.
     lease_from: Option<u64>,
     /// Reads waiting for their round to be confirmed, in round order.
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingRead>,
     /// Reads queued for the next round.
     unsent: Vec<Origin>,
     /// Whether a follower has requested a read index in this term.
@@ -85,7 +85,7 @@ pub(crate) struct Reads {
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingRead {
     round: u64,
     index: u64,
     origin: Origin,
@@ -115,7 +115,7 @@ impl Reads {
             self.sent.push_back((self.round, now));
         }
         for origin in self.unsent.drain(..) {
-            self.waiting.push_back(Waiting { round: self.round, index: committed, origin });
+            self.waiting.push_back(PendingRead { round: self.round, index: committed, origin });
         }
         self.round
     }
@@ -135,7 +135,7 @@ impl Reads {
     }
 
     /// Returns whether any read is waiting for an in-flight round.
-    pub(crate) fn is_awaited(&self) -> bool {
+    pub(crate) fn has_inflight(&self) -> bool {
         !self.waiting.is_empty()
     }
 
@@ -162,23 +162,23 @@ impl<S: Storage, R: Rng> Node<S, R> {
             if self.leader == 0 {
                 return Err(ReadError::NoLeader);
             }
-            if WAITING_MAX <= self.forwarded.len() {
+            if PENDING_READS_MAX <= self.forwarded.len() {
                 return Err(ReadError::Busy);
             }
             let id = self.next_read_id;
             self.next_read_id += 1;
-            self.forwarded.push(Forwarded { id, context, since: self.now });
+            self.forwarded.push(ForwardedRead { id, context, since: self.now });
             self.send(self.leader, MessageBody::ReadIndex { id });
             return Ok(());
         }
-        self.take_read(Origin::Local { context })
+        self.handle_read(Origin::Local { context })
     }
 
-    fn take_read(&mut self, origin: Origin) -> Result<(), ReadError> {
+    fn handle_read(&mut self, origin: Origin) -> Result<(), ReadError> {
         let committed = self.log.committed();
         let has_lease = self.has_lease();
         let Role::Leader(leader) = &mut self.role else { return Err(ReadError::NoLeader) };
-        if !leader.has_committed_own(&self.log) && !mutant!("read_before_first_commit") {
+        if !leader.has_committed_in_term(&self.log) && !mutant!("read_before_first_commit") {
             sometimes!("raft: read rejected before first commit in term");
             return Err(ReadError::NotReady);
         }
@@ -186,26 +186,26 @@ impl<S: Storage, R: Rng> Node<S, R> {
             leader.reads.serves_followers = true;
         }
         let id = self.config.id;
-        if has_lease || quorum::agree(&self.conf, |member| member == id) {
+        if has_lease || quorum::has_quorum(&self.conf, |member| member == id) {
             if has_lease {
                 sometimes!("raft: read served from lease");
             }
-            self.answer_read(origin, Some(committed));
+            self.respond_to_read(origin, Some(committed));
             return Ok(());
         }
-        if WAITING_MAX <= leader.reads.len() {
+        if PENDING_READS_MAX <= leader.reads.len() {
             return Err(ReadError::Busy);
         }
         leader.reads.unsent.push(origin);
         Ok(())
     }
 
-    fn answer_read(&mut self, origin: Origin, index: Option<u64>) {
+    fn respond_to_read(&mut self, origin: Origin, index: Option<u64>) {
         match (origin, index) {
             (Origin::Local { context }, Some(index)) => {
                 self.reads.push(ReadState { context, index, term: self.term });
             }
-            (Origin::Local { context }, None) => self.reads_refused.push(context),
+            (Origin::Local { context }, None) => self.reads_rejected.push(context),
             (Origin::Peer { from, id }, index) => {
                 self.send(from, MessageBody::ReadIndexResponse { id, index });
             }
@@ -217,18 +217,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn has_lease(&self) -> bool {
         let ReadMode::Lease { ticks, drift_percent } = self.config.read_mode else { return false };
         let Role::Leader(leader) = &self.role else { return false };
-        if (leader.has_abdicated && !mutant!("lease_kept_on_transfer"))
-            || !leader.has_committed_own(&self.log)
+        if (leader.sent_timeout_now && !mutant!("lease_kept_on_transfer"))
+            || !leader.has_committed_in_term(&self.log)
         {
             return false;
         }
         // A conf change may remove this leader and leave a single voter, which does not wait for
         // leases to expire after a restart. Suspend the lease as soon as other nodes can learn that
         // the change is committed.
-        let is_changing = leader.first_own < leader.pending_conf_index
+        let has_unapplied_conf_change = leader.term_start_index < leader.pending_conf_index
             && self.log.applied() < leader.pending_conf_index
             && leader.pending_conf_index <= self.log.committed();
-        if is_changing || leader.removed_at.is_some() {
+        if has_unapplied_conf_change || leader.removed_at.is_some() {
             return false;
         }
         let Some(from) = leader.reads.lease_from else { return false };
@@ -244,8 +244,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub fn lease(&self) -> Lease {
         let Role::Leader(leader) = &self.role else { return Lease::None };
         let id = self.config.id;
-        if quorum::agree(&self.conf, |member| member == id) {
-            return if leader.has_committed_own(&self.log) { Lease::Alone } else { Lease::None };
+        if quorum::has_quorum(&self.conf, |member| member == id) {
+            return if leader.has_committed_in_term(&self.log) {
+                Lease::SoleVoter
+            } else {
+                Lease::None
+            };
         }
         match leader.reads.lease_from {
             Some(from) if self.has_lease() => Lease::Ticks(self.now - from),
@@ -272,7 +276,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     /// Returns whether reads are queued and no earlier read is waiting for an in-flight round.
-    pub(crate) fn wants_round(&self) -> bool {
+    pub(crate) fn needs_read_round(&self) -> bool {
         self.role.leader().is_some_and(|leader| {
             !leader.reads.unsent.is_empty() && leader.reads.waiting.is_empty()
         })
@@ -281,7 +285,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Starts a heartbeat round for the queued reads, unless earlier reads are still waiting for
     /// theirs.
     pub(crate) fn send_read_round(&mut self) {
-        if self.wants_round() {
+        if self.needs_read_round() {
             self.broadcast_heartbeat();
         }
     }
@@ -292,7 +296,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let id = self.config.id;
         let Role::Leader(leader) = &mut self.role else { return };
         let last = leader.reads.round;
-        let confirmed = quorum::reached(&self.conf, |member| match leader.get(member) {
+        let confirmed = quorum::quorum_value(&self.conf, |member| match leader.get(member) {
             Some(_) if member == id => last,
             Some(progress) if mutant!("stale_read_ack_counts") && 0 < progress.acked_round => last,
             Some(progress) => progress.acked_round,
@@ -313,7 +317,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         while let Role::Leader(leader) = &mut self.role
             && let Some(waiting) = leader.reads.waiting.pop_front_if(|read| read.round <= confirmed)
         {
-            self.answer_read(waiting.origin, Some(waiting.index));
+            self.respond_to_read(waiting.origin, Some(waiting.index));
         }
     }
 
@@ -326,8 +330,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return Err(Error::UnknownPeer { from });
         }
         let origin = Origin::Peer { from, id };
-        if self.take_read(origin).is_err() {
-            self.answer_read(origin, None);
+        if self.handle_read(origin).is_err() {
+            self.respond_to_read(origin, None);
         }
         Ok(())
     }
@@ -342,7 +346,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return Ok(()); // The request was already completed or abandoned.
         };
         let context = self.forwarded.remove(at).context;
-        self.answer_read(Origin::Local { context }, index);
+        self.respond_to_read(Origin::Local { context }, index);
         Ok(())
     }
 
@@ -352,14 +356,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
         while let Some(request) = self.forwarded.first()
             && limit <= self.now - request.since
         {
-            self.reads_refused.push(self.forwarded.remove(0).context);
+            self.reads_rejected.push(self.forwarded.remove(0).context);
         }
     }
 
     /// Rejects all pending reads. Called when the role or term changes.
-    pub(crate) fn give_up_reads(&mut self) {
+    pub(crate) fn reject_pending_reads(&mut self) {
         for request in self.forwarded.drain(..) {
-            self.reads_refused.push(request.context);
+            self.reads_rejected.push(request.context);
         }
         let Role::Leader(leader) = &mut self.role else { return };
         let waiting = std::mem::take(&mut leader.reads.waiting);
@@ -370,7 +374,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             // timeout.
             if let Origin::Local { context } = origin {
                 sometimes!("raft: pending read rejected on leadership loss");
-                self.reads_refused.push(context);
+                self.reads_rejected.push(context);
             }
         }
     }
@@ -379,11 +383,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
     ///
     /// The driver must call this if it was paused and will not deliver all missed ticks. The lease
     /// is measured in ticks, so it would otherwise outlast its real duration.
-    pub fn forget_lease(&mut self) {
+    pub fn invalidate_lease(&mut self) {
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.lease_from = None;
             leader.reads.sent.clear();
-            leader.appended = Appended::default();
+            leader.append_times = AppendTimes::default();
         }
     }
 }

@@ -44,7 +44,7 @@ pub struct Ready {
     pub reads: Vec<ReadState>,
     /// The contexts of read index requests that failed because leadership changed, the leader
     /// rejected them, or they timed out. They can be retried.
-    pub reads_refused: Vec<u64>,
+    pub reads_rejected: Vec<u64>,
     /// The new role and leader, if either has changed.
     pub role: Option<RoleState>,
 }

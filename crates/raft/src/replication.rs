@@ -31,10 +31,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
         &mut self,
         data: impl IntoIterator<Item = Bytes>,
     ) -> Result<(std::ops::Range<u64>, u64), ProposeError> {
-        let mut uncommitted = self.may_propose()?;
+        let mut uncommitted = self.check_can_propose()?;
         let start = self.log.last_index() + 1;
         for data in data {
-            let refusal = if self.config.max_entry_bytes < data.len() {
+            let rejection = if self.config.max_entry_bytes < data.len() {
                 let (bytes, max) = (data.len(), self.config.max_entry_bytes);
                 Some(ProposeError::TooLarge { bytes, max })
             // Always accept a proposal if nothing is uncommitted. Otherwise an entry larger than
@@ -47,28 +47,28 @@ impl<S: Storage, R: Rng> Node<S, R> {
             } else {
                 None
             };
-            if let Some(refusal) = refusal {
+            if let Some(rejection) = rejection {
                 if start <= self.log.last_index() {
                     self.log.truncate(start);
                 }
-                return Err(refusal);
+                return Err(rejection);
             }
             uncommitted += data.len();
-            self.append_own(EntryKind::Normal, data);
+            self.append_entry(EntryKind::Normal, data);
         }
-        self.proposed(uncommitted);
+        self.on_proposed(uncommitted);
         Ok((start..self.log.last_index() + 1, self.term))
     }
 
     /// Checks that this node can accept proposals. Returns the current number of uncommitted bytes.
-    pub(crate) fn may_propose(&self) -> Result<usize, ProposeError> {
+    pub(crate) fn check_can_propose(&self) -> Result<usize, ProposeError> {
         let Role::Leader(leader) = &self.role else {
             return Err(ProposeError::NotLeader { leader: self.leader });
         };
-        let has_heir = leader.transfer.as_ref().is_some_and(|transfer| {
-            transfer.heir.is_some() || mutant!("leader_stops_for_the_silent")
+        let has_transferee = leader.transfer.as_ref().is_some_and(|transfer| {
+            transfer.transferee.is_some() || mutant!("leader_stops_for_the_silent")
         });
-        if has_heir || leader.removed_at.is_some() || self.log.held().is_some() {
+        if has_transferee || leader.removed_at.is_some() || self.log.held().is_some() {
             return Err(ProposeError::TransferInProgress);
         }
         Ok(leader.uncommitted_bytes)
@@ -76,24 +76,24 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Updates the leader's state after it has appended proposals. `uncommitted` is the new total
     /// of uncommitted bytes.
-    pub(crate) fn proposed(&mut self, uncommitted: usize) {
+    pub(crate) fn on_proposed(&mut self, uncommitted: usize) {
         let (last, id) = (self.log.last_index(), self.config.id);
         let Role::Leader(leader) = &mut self.role else { return };
         leader.uncommitted_bytes = uncommitted;
-        leader.must_look = true;
+        leader.must_send_appends = true;
         if let Some(own) = leader.get_mut(id) {
             own.next = last + 1;
         }
         if mutant!("leader_counts_unsynced") {
-            self.note_own_progress();
+            self.update_own_progress();
             self.advance_commit();
         }
     }
 
     /// Subtracts the newly delivered `committed` entries from the leader's uncommitted size.
-    pub(crate) fn no_longer_uncommitted(&mut self, committed: &[Entry]) {
+    pub(crate) fn reduce_uncommitted_size(&mut self, committed: &[Entry]) {
         let Role::Leader(leader) = &mut self.role else { return };
-        for entry in committed.iter().filter(|entry| leader.first_own <= entry.index) {
+        for entry in committed.iter().filter(|entry| leader.term_start_index <= entry.index) {
             leader.uncommitted_bytes = leader.uncommitted_bytes.saturating_sub(entry.data.len());
         }
     }
@@ -102,20 +102,20 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn send_appends(&mut self) {
         let (id, term, now) = (self.config.id, self.term, self.now);
         let Role::Leader(leader) = &mut self.role else { return };
-        if !leader.must_look {
+        if !leader.must_send_appends {
             return;
         }
-        leader.must_look = false;
-        let to_tell = leader.to_tell(&self.log, &self.config);
-        leader.to_tell = to_tell;
-        let first_own = leader.first_own;
+        leader.must_send_appends = false;
+        let commit_to_send = leader.commit_to_send(&self.log, &self.config);
+        leader.commit_to_send = commit_to_send;
+        let term_start_index = leader.term_start_index;
         let outbox = &mut self.messages;
         let (log, config) = (&self.log, &self.config);
         for progress in leader.progress.iter_mut().filter(|progress| progress.id != id) {
             let to = progress.id;
             let mut send = |body| outbox.push(Message { from: id, to, term, body });
-            while lacks(progress, log, config, to_tell) {
-                match append_for(progress, log, config, (first_own, term)) {
+            while should_send_append(progress, log, config, commit_to_send) {
+                match append_for(progress, log, config, (term_start_index, term)) {
                     Ok(body) => send(body),
                     Err(StorageError::Compacted) => {
                         match log.storage.snapshot(log.first_index() - 1, to) {
@@ -141,13 +141,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Returns whether an append or snapshot can be sent to any follower now.
     pub(crate) fn has_appends(&self) -> bool {
-        let Some(leader) = self.role.leader().filter(|leader| leader.must_look) else {
+        let Some(leader) = self.role.leader().filter(|leader| leader.must_send_appends) else {
             return false;
         };
         let (id, log, config) = (self.config.id, &self.log, &self.config);
-        let to_tell = leader.to_tell(log, config);
+        let commit_to_send = leader.commit_to_send(log, config);
         let mut others = leader.progress.iter().filter(|progress| progress.id != id);
-        others.any(|progress| lacks(progress, log, config, to_tell))
+        others.any(|progress| should_send_append(progress, log, config, commit_to_send))
     }
 
     pub(crate) fn on_append(
@@ -159,48 +159,48 @@ impl<S: Storage, R: Rng> Node<S, R> {
         commit: u64,
     ) -> Result<(), Error> {
         if self.conf == ConfState::default() {
-            return self.answer_append(from, index, Some(RejectHint::NEEDS_SNAPSHOT));
+            return self.send_append_response(from, index, Some(RejectHint::NEEDS_SNAPSHOT));
         }
         let matched = index + entries.len() as u64;
         if matched < self.log.committed() {
             // The append is stale. The log matches the leader's up to the commit index, so
             // acknowledge that.
-            return self.answer_append(from, self.log.committed(), None);
+            return self.send_append_response(from, self.log.committed(), None);
         }
-        if !self.log.has(index, log_term)?
+        if !self.log.match_term(index, log_term)?
             && self.log.committed() <= index
             && !(mutant!("append_skips_prev_check") && index <= self.log.last_index())
         {
             sometimes!("raft: append rejected");
-            let (hint_index, hint_term) = self.log.meet(index, log_term)?;
+            let (hint_index, hint_term) = self.log.find_conflict_by_term(index, log_term)?;
             let hint = RejectHint { index: hint_index, term: hint_term };
-            return self.answer_append(from, index, Some(hint));
+            return self.send_append_response(from, index, Some(hint));
         }
-        if let Err(index) = self.log.merge(entries)? {
+        if let Err(index) = self.log.truncate_and_append(entries)? {
             return Err(Error::Divergence { from, index });
         }
         let known = if mutant!("commit_beyond_match") { self.log.last_index() } else { matched };
-        self.hear_commit(commit.min(known));
-        self.answer_append(from, matched, None)
+        self.record_peer_commit(commit.min(known));
+        self.send_append_response(from, matched, None)
     }
 
     /// Advances the commit index to `index`, which the driver learned from the current leader
     /// outside of Raft messages. The leader must have confirmed both that `index` is committed and
     /// that this node has acknowledged it.
     pub fn learn_commit(&mut self, index: u64) {
-        self.hear_commit(index.min(self.log.last_index()));
+        self.record_peer_commit(index.min(self.log.last_index()));
         self.check_invariants();
     }
 
     /// Commits up to `index`, which another node has reported as committed. The local log must
     /// match up to `index`.
-    pub(crate) fn hear_commit(&mut self, index: u64) {
-        self.told_commit = self.told_commit.max(index);
+    pub(crate) fn record_peer_commit(&mut self, index: u64) {
+        self.peer_commit = self.peer_commit.max(index);
         self.log.commit_to(index);
     }
 
     /// Queues the response to an append or snapshot. It is sent once the received data is durable.
-    pub(crate) fn answer_append(
+    pub(crate) fn send_append_response(
         &mut self,
         to: u64,
         index: u64,
@@ -223,21 +223,23 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let Some(progress) = leader.get_mut(from) else {
             return Err(Error::UnknownPeer { from }); // The peer has since been removed.
         };
-        progress.hear(now);
+        progress.mark_active(now);
         let Some(hint) = reject else {
             if last < index || index < commit {
-                return Err(Error::Malformed("append response index is past the leader's log or below its own commit index"));
+                return Err(Error::Malformed(
+                    "append response index is past the leader's log or below its own commit index",
+                ));
             }
             progress.committed = progress.committed.max(commit);
             progress.sent_commit = progress.sent_commit.max(progress.committed);
-            return self.matched(from, index);
+            return self.on_append_accepted(from, index);
         };
 
         if hint == RejectHint::NEEDS_SNAPSHOT {
             if progress.matched == 0 && progress.kind() != ProgressKind::Snapshot {
                 progress.become_probe(1, false);
                 progress.needs_snapshot = true;
-                leader.must_look = true;
+                leader.must_send_appends = true;
             }
             return Ok(());
         }
@@ -246,7 +248,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
             ProgressState::Replicate { .. } if index <= progress.matched => return Ok(()),
             ProgressState::Replicate { .. } => {
                 sometimes!("raft: pipelined append rejected");
-                progress.ahead = 1;
+                progress.congestion_window = 1;
             }
             // Ignore rejections of anything but the current probe.
             ProgressState::Probe { .. } if index != progress.next - 1 => return Ok(()),
@@ -255,23 +257,24 @@ impl<S: Storage, R: Rng> Node<S, R> {
             ProgressState::Probe { .. } => {}
             ProgressState::Snapshot { .. } => return Ok(()),
         }
-        let (meet, _) = self.log.meet(hint.index.min(index.saturating_sub(1)), hint.term)?;
+        let (probe_index, _) =
+            self.log.find_conflict_by_term(hint.index.min(index.saturating_sub(1)), hint.term)?;
         if let Some(progress) = self.role.leader_mut().and_then(|leader| leader.get_mut(from)) {
-            progress.become_probe(meet + 1, false);
+            progress.become_probe(probe_index + 1, false);
         }
-        self.look();
+        self.schedule_appends();
         Ok(())
     }
 
     /// Handles a follower's acknowledgement that it has persisted the log up to `index`.
-    fn matched(&mut self, from: u64, index: u64) -> Result<(), Error> {
+    fn on_append_accepted(&mut self, from: u64, index: u64) -> Result<(), Error> {
         let Role::Leader(leader) = &mut self.role else { return Ok(()) };
         let Some(progress) = leader.get_mut(from) else { return Ok(()) };
-        let is_news = progress.matches(index);
+        let advanced = progress.maybe_update(index);
         match progress.state {
             // The probe succeeded or the match index advanced, so start pipelining from
             // `matched + 1`.
-            ProgressState::Probe { .. } if is_news || progress.next == progress.matched + 1 => {
+            ProgressState::Probe { .. } if advanced || progress.next == progress.matched + 1 => {
                 progress.become_replicate();
             }
             ProgressState::Snapshot { index, .. } if index <= progress.matched => {
@@ -279,12 +282,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
             }
             _ => {}
         }
-        leader.must_look = true;
-        self.finish_transfer(from);
-        if is_news {
+        leader.must_send_appends = true;
+        self.advance_transfer(from);
+        if advanced {
             self.advance_commit();
         }
-        self.leave_if_removed();
+        self.step_down_if_removed();
         Ok(())
     }
 
@@ -295,14 +298,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// otherwise.
     pub(crate) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
-        let candidate =
-            quorum::reached(&self.conf, |id| leader.get(id).map_or(0, |progress| progress.matched));
-        if candidate < leader.first_own && !mutant!("commit_older_term_by_counting") {
+        let candidate = quorum::quorum_value(&self.conf, |id| {
+            leader.get(id).map_or(0, |progress| progress.matched)
+        });
+        if candidate < leader.term_start_index && !mutant!("commit_older_term_by_counting") {
             return;
         }
         if self.log.commit_to(candidate) {
-            leader.must_look = true;
-            if let Some(since) = leader.appended.heard_since(candidate) {
+            leader.must_send_appends = true;
+            if let Some(since) = leader.append_times.append_tick(candidate) {
                 leader.reads.extend_lease(since, self.now);
             }
         }
@@ -342,14 +346,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
             if self.config.check_quorum {
                 self.check_quorum();
             }
-            self.leave_joint_state();
+            self.maybe_leave_joint();
         }
-        let is_awaited = self.log.held().is_some();
+        let needs_responses = self.log.held().is_some();
         let Role::Leader(leader) = &mut self.role else { return };
         // Never skip a heartbeat while a read, removal or transfer is waiting for responses. The
         // previous round may have been lost.
-        let is_awaited = is_awaited
-            || leader.reads.is_awaited()
+        let needs_responses = needs_responses
+            || leader.reads.has_inflight()
             || leader.removed_at.is_some()
             || leader.transfer.is_some();
         if self.config.heartbeat_ticks <= leader.heartbeat_elapsed {
@@ -357,11 +361,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
             // which proves that it has heard from this leader.
             let id = self.config.id;
             let others = leader.progress.iter().filter(|progress| progress.id != id);
-            let least = others.map(|progress| progress.matched).min();
-            let heard = least.and_then(|index| leader.appended.heard_since(index));
-            let ago = heard.map_or(u64::MAX, |heard| now - heard);
-            if ago < u64::from(self.config.heartbeat_ticks) && !is_awaited {
-                leader.heartbeat_elapsed = ago as u32;
+            let min_matched = others.map(|progress| progress.matched).min();
+            let acked_tick = min_matched.and_then(|index| leader.append_times.append_tick(index));
+            let elapsed = acked_tick.map_or(u64::MAX, |acked_tick| now - acked_tick);
+            if elapsed < u64::from(self.config.heartbeat_ticks) && !needs_responses {
+                leader.heartbeat_elapsed = elapsed as u32;
             } else {
                 self.broadcast_heartbeat();
             }
@@ -379,9 +383,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         // Probe them now, without waiting for their heartbeat responses.
         if let Some(awaited) = leader.removed_at.or(self.log.held()) {
             for progress in &mut leader.progress {
-                if let ProgressState::Replicate { must_ask, .. } = &mut progress.state {
-                    *must_ask |= progress.committed < awaited && progress.id != id;
-                    leader.must_look = true;
+                if let ProgressState::Replicate { must_probe, .. } = &mut progress.state {
+                    *must_probe |= progress.committed < awaited && progress.id != id;
+                    leader.must_send_appends = true;
                 }
             }
         }
@@ -396,7 +400,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         // If all other voters were removed while a read was pending, no response will arrive to
         // confirm the round.
-        if leader.reads.is_awaited() {
+        if leader.reads.has_inflight() {
             self.confirm_rounds();
         }
     }
@@ -404,12 +408,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn on_heartbeat(&mut self, from: u64, commit: u64, round: u64) -> Result<(), Error> {
         let last = self.log.last_index();
         if mutant!("heartbeat_commits_unmatched") {
-            self.hear_commit(commit.min(last));
+            self.record_peer_commit(commit.min(last));
         } else if last < commit {
             // This node acknowledged entries up to `commit`, so its disk has lost durable entries.
             return Err(Error::Divergence { from, index: commit });
         } else {
-            self.hear_commit(commit);
+            self.record_peer_commit(commit);
         }
         self.send(from, MessageBody::HeartbeatResponse { round });
         Ok(())
@@ -427,57 +431,62 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let Some(progress) = leader.get_mut(from) else {
             return Err(Error::UnknownPeer { from });
         };
-        progress.hear(now);
+        progress.mark_active(now);
         progress.acked_round = progress.acked_round.max(round);
         let is_behind = progress.matched < last || progress.committed < awaited_commit;
         match &mut progress.state {
-            ProgressState::Probe { is_waiting } => *is_waiting = false,
+            ProgressState::Probe { is_paused } => *is_paused = false,
             // Pipelined appends may have been lost. If they were not, the probe costs only one
             // empty append.
-            ProgressState::Replicate { must_ask, .. } => *must_ask = is_behind,
+            ProgressState::Replicate { must_probe, .. } => *must_probe = is_behind,
             ProgressState::Snapshot { .. } => {}
         }
-        leader.must_look = true;
+        leader.must_send_appends = true;
         self.confirm_rounds();
-        self.finish_transfer(from);
-        self.leave_if_removed();
+        self.advance_transfer(from);
+        self.step_down_if_removed();
         Ok(())
     }
 
     /// Sends the commit index to the followers in the next Ready, overriding
     /// [`Config::lazy_commit`]. Use this for entries that followers should apply promptly, unlike
     /// ordinary writes.
-    pub fn tell_commit(&mut self) {
+    pub fn broadcast_commit(&mut self) {
         let committed = self.log.committed();
         if let Role::Leader(leader) = &mut self.role
-            && leader.to_tell < committed
+            && leader.commit_to_send < committed
         {
-            leader.to_tell = committed;
-            leader.must_look = true;
+            leader.commit_to_send = committed;
+            leader.must_send_appends = true;
         }
     }
 
     /// Makes the next Ready check whether any follower needs an append.
-    pub(crate) fn look(&mut self) {
+    pub(crate) fn schedule_appends(&mut self) {
         if let Role::Leader(leader) = &mut self.role {
-            leader.must_look = true;
+            leader.must_send_appends = true;
         }
     }
 }
 
 /// Returns whether the follower needs an append and flow control allows one. Commit indexes up to
 /// `commit_to_send` justify an append even without entries.
-fn lacks<S: Storage>(progress: &Progress, log: &Log<S>, config: &Config, to_tell: u64) -> bool {
+fn should_send_append<S: Storage>(
+    progress: &Progress,
+    log: &Log<S>,
+    config: &Config,
+    commit_to_send: u64,
+) -> bool {
     let has_entries = progress.next <= log.last_index();
-    let has_commit = progress.sent_commit < to_tell.min(progress.next - 1);
+    let has_commit = progress.sent_commit < commit_to_send.min(progress.next - 1);
     match &progress.state {
-        ProgressState::Probe { is_waiting } => {
+        ProgressState::Probe { is_paused } => {
             let is_unknown = progress.matched + 1 < progress.next;
-            !is_waiting && (has_entries || has_commit || is_unknown)
+            !is_paused && (has_entries || has_commit || is_unknown)
         }
-        ProgressState::Replicate { must_ask, .. } => {
-            let may = progress.may_send_ahead(config);
-            (has_entries && may) || (has_commit && !has_entries) || *must_ask
+        ProgressState::Replicate { must_probe, .. } => {
+            let can_pipeline = progress.can_pipeline(config);
+            (has_entries && can_pipeline) || (has_commit && !has_entries) || *must_probe
         }
         ProgressState::Snapshot { .. } => false,
     }
@@ -489,7 +498,7 @@ fn append_for<S: Storage>(
     progress: &mut Progress,
     log: &Log<S>,
     config: &Config,
-    (first_own, term): (u64, u64),
+    (term_start_index, term): (u64, u64),
 ) -> Result<MessageBody, StorageError> {
     if progress.needs_snapshot {
         return Err(StorageError::Compacted);
@@ -497,10 +506,10 @@ fn append_for<S: Storage>(
     let index = progress.next - 1;
     // All entries from `term_start_index` onwards have the leader's term, so no log lookup is
     // needed.
-    let log_term = if first_own <= index { term } else { log.term(index)? };
+    let log_term = if term_start_index <= index { term } else { log.term(index)? };
     let end = log.last_index() + 1;
     let may_have_entries = match &progress.state {
-        ProgressState::Replicate { .. } => progress.may_send_ahead(config),
+        ProgressState::Replicate { .. } => progress.can_pipeline(config),
         _ => true,
     };
     let entries = if progress.next < end && may_have_entries {
@@ -514,11 +523,11 @@ fn append_for<S: Storage>(
     let last = index + entries.len() as u64;
     progress.sent_commit = progress.sent_commit.max(commit.min(last));
     match &mut progress.state {
-        ProgressState::Probe { is_waiting } => *is_waiting = true,
-        ProgressState::Replicate { window, must_ask } => {
-            *must_ask = false;
+        ProgressState::Probe { is_paused } => *is_paused = true,
+        ProgressState::Replicate { inflights, must_probe } => {
+            *must_probe = false;
             if !entries.is_empty() {
-                window.add(last, entries.iter().map(Entry::cost).sum());
+                inflights.add(last, entries.iter().map(Entry::cost).sum());
                 progress.next = last + 1;
             }
         }
@@ -530,20 +539,28 @@ fn append_for<S: Storage>(
 impl Leader {
     /// Returns the commit index to send to followers immediately, even if there are no entries to
     /// send.
-    fn to_tell<S: Storage>(&self, log: &Log<S>, config: &Config) -> u64 {
+    fn commit_to_send<S: Storage>(&self, log: &Log<S>, config: &Config) -> u64 {
         let committed = log.committed();
         // Bypass `lazy_commit` for the first commit of the term, and whenever follower reads, a
         // removal or a transfer depend on the commit index.
-        let is_awaited = self.reads.serves_followers
-            || self.to_tell < self.first_own
+        let is_urgent = self.reads.serves_followers
+            || self.commit_to_send < self.term_start_index
             || self.removed_at.is_some()
             || log.held().is_some()
             || self.transfer.is_some();
-        if is_awaited || !config.lazy_commit { committed } else { self.to_tell.min(committed) }
+        if is_urgent || !config.lazy_commit {
+            committed
+        } else {
+            self.commit_to_send.min(committed)
+        }
     }
 
     /// Returns the active voter with the highest match index, excluding `id`.
-    pub(crate) fn furthest(&self, is_voter: impl Fn(u64) -> bool, id: u64) -> Option<u64> {
+    pub(crate) fn most_up_to_date_voter(
+        &self,
+        is_voter: impl Fn(u64) -> bool,
+        id: u64,
+    ) -> Option<u64> {
         let mut candidates: Vec<&Progress> = self
             .progress
             .iter()

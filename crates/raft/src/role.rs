@@ -12,7 +12,7 @@
 use types::marks::{mutant, sometimes};
 
 use crate::{
-    appended::Appended,
+    appended::AppendTimes,
     entry::EntryKind,
     log::Log,
     node::{Node, Rng},
@@ -42,18 +42,18 @@ pub(crate) struct Leader {
     /// The progress of each member, sorted by id. Includes the leader even if it has been removed.
     pub(crate) progress: Vec<Progress>,
     /// The index of the no-op entry that starts this leader's term.
-    pub(crate) first_own: u64,
+    pub(crate) term_start_index: u64,
     /// Whether the next Ready must check if any follower needs an append.
-    pub(crate) must_look: bool,
+    pub(crate) must_send_appends: bool,
     /// The commit index to send to followers even if there are no entries to send.
-    pub(crate) to_tell: u64,
-    pub(crate) appended: Appended,
+    pub(crate) commit_to_send: u64,
+    pub(crate) append_times: AppendTimes,
     pub(crate) heartbeat_elapsed: u32,
     pub(crate) quorum_elapsed: u32,
     pub(crate) transfer: Option<Transfer>,
     /// Whether `TimeoutNow` was sent in this term. The transferee may campaign at any later time,
     /// so the lease is disabled for the rest of the term.
-    pub(crate) has_abdicated: bool,
+    pub(crate) sent_timeout_now: bool,
     pub(crate) reads: Reads,
     /// The payload bytes proposed in this term that have not yet been delivered as committed.
     pub(crate) uncommitted_bytes: usize,
@@ -91,13 +91,13 @@ impl Role {
 
 impl Votes {
     /// Records a vote. Only the first response from each voter counts.
-    pub(crate) fn note(&mut self, id: u64, granted: bool) {
-        if self.of(id).is_none() {
+    pub(crate) fn record(&mut self, id: u64, granted: bool) {
+        if self.get(id).is_none() {
             self.0.push((id, granted));
         }
     }
 
-    pub(crate) fn of(&self, id: u64) -> Option<bool> {
+    pub(crate) fn get(&self, id: u64) -> Option<bool> {
         self.0.iter().find(|(voter, _)| *voter == id).map(|&(_, granted)| granted)
     }
 }
@@ -113,8 +113,8 @@ impl Leader {
 
     /// Returns whether the leader has committed an entry in its term. Only then is its commit index
     /// known to be current.
-    pub(crate) fn has_committed_own<S: Storage>(&self, log: &Log<S>) -> bool {
-        self.first_own <= log.committed()
+    pub(crate) fn has_committed_in_term<S: Storage>(&self, log: &Log<S>) -> bool {
+        self.term_start_index <= log.committed()
     }
 }
 
@@ -127,29 +127,32 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// longer timeouts, and they would never campaign.
     pub(crate) fn become_follower(&mut self, term: u64, leader: u64) {
         assert!(self.term <= term, "term must not decrease");
-        let goes_on_waiting = leader == 0 && matches!(self.role, Role::Follower);
+        let keeps_election_timer = leader == 0 && matches!(self.role, Role::Follower);
         if self.term < term {
             self.term = term;
             self.vote = 0;
         }
-        self.give_up_reads();
+        self.reject_pending_reads();
         self.role = Role::Follower;
         self.leader = leader;
-        if !goes_on_waiting {
+        if !keeps_election_timer {
             self.reset_election_timeout();
         }
     }
 
     pub(crate) fn become_pre_candidate(&mut self) {
-        assert!(!matches!(self.role, Role::Leader(_)), "invalid transition from leader to pre-candidate");
-        self.give_up_reads();
+        assert!(
+            !matches!(self.role, Role::Leader(_)),
+            "invalid transition from leader to pre-candidate"
+        );
+        self.reject_pending_reads();
         if mutant!("pre_vote_persists_term") {
             self.term += 1;
             self.vote = 0;
         }
         let mut votes = Votes::default();
         // A pre-vote needs no durable state, so the node's own pre-vote counts immediately.
-        votes.note(self.config.id, true);
+        votes.record(self.config.id, true);
         self.role = Role::PreCandidate(votes);
         self.leader = 0;
         self.reset_election_timeout();
@@ -157,8 +160,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Increments the term and votes for itself. The vote is counted once it is durable.
     pub(crate) fn become_candidate(&mut self) {
-        assert!(!matches!(self.role, Role::Leader(_)), "invalid transition from leader to candidate");
-        self.give_up_reads();
+        assert!(
+            !matches!(self.role, Role::Leader(_)),
+            "invalid transition from leader to candidate"
+        );
+        self.reject_pending_reads();
         self.term += 1;
         self.vote = self.config.id;
         self.role = Role::Candidate(Votes::default());
@@ -174,40 +180,41 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let id = self.config.id;
         let last = self.log.last_index();
         let now = self.now;
-        let begin = |member| Progress::new(member, last, now);
-        let mut progress: Vec<Progress> = self.conf.members().into_iter().map(begin).collect();
+        let new_progress = |member| Progress::new(member, last, now);
+        let mut progress: Vec<Progress> =
+            self.conf.members().into_iter().map(new_progress).collect();
         if !self.conf.contains(id) {
-            progress.push(begin(id));
+            progress.push(new_progress(id));
             progress.sort_by_key(|progress| progress.id);
         }
-        let first_own = last + 1;
+        let term_start_index = last + 1;
         self.role = Role::Leader(Box::new(Leader {
             progress,
-            first_own,
-            must_look: true,
-            to_tell: 0,
-            appended: Appended::default(),
+            term_start_index,
+            must_send_appends: true,
+            commit_to_send: 0,
+            append_times: AppendTimes::default(),
             heartbeat_elapsed: 0,
             quorum_elapsed: 0,
             transfer: None,
-            has_abdicated: false,
+            sent_timeout_now: false,
             reads: Reads::default(),
             uncommitted_bytes: 0,
             // An earlier leader may have left a pending conf change. Block new ones until the no-op
             // is applied.
-            pending_conf_index: first_own,
+            pending_conf_index: term_start_index,
             removed_at: None,
         }));
         self.leader = id;
         self.reset_election_timeout();
-        let index = self.append_own(EntryKind::Normal, bytes::Bytes::new());
-        debug_assert_eq!(index, first_own, "no-op must be the first entry of the term");
-        self.note_own_progress();
+        let index = self.append_entry(EntryKind::Normal, bytes::Bytes::new());
+        debug_assert_eq!(index, term_start_index, "no-op must be the first entry of the term");
+        self.update_own_progress();
     }
 
     /// Sets the leader's own match index to its persisted index, so that it counts towards the
     /// quorum like a follower.
-    pub(crate) fn note_own_progress(&mut self) {
+    pub(crate) fn update_own_progress(&mut self) {
         let (last, id, now) = (self.log.last_index(), self.config.id, self.now);
         let durable = if mutant!("leader_counts_unsynced") { last } else { self.log.persisted() };
         let Some(own) = self.role.leader_mut().and_then(|leader| leader.get_mut(id)) else {
@@ -215,7 +222,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         };
         own.matched = durable;
         own.next = last + 1;
-        own.hear(now);
+        own.mark_active(now);
         if !matches!(own.state, ProgressState::Replicate { .. }) {
             own.become_replicate();
             own.next = last + 1;

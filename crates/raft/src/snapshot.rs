@@ -21,20 +21,20 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.restore(snapshot)?;
         // Acknowledge the commit index whether or not the snapshot was restored. The log matches
         // the leader's up to there.
-        self.answer_append(from, self.log.committed(), None)
+        self.send_append_response(from, self.log.committed(), None)
     }
 
     /// Replaces the log with `snapshot`, unless the snapshot is stale or the log already contains
     /// its last entry. Returns whether the log was replaced.
     pub(crate) fn restore(&mut self, snapshot: Snapshot) -> Result<bool, Error> {
         let meta = &snapshot.meta;
-        if meta.index <= self.log.agreed() {
+        if meta.index <= self.log.quorum_committed() {
             return Ok(false);
         }
-        if self.log.has(meta.index, meta.term)? {
+        if self.log.match_term(meta.index, meta.term)? {
             // The log already has all entries that the snapshot covers, so just commit them.
             sometimes!("raft: snapshot only advances the commit index");
-            self.hear_commit(meta.index);
+            self.record_peer_commit(meta.index);
             return Ok(false);
         }
         sometimes!("raft: snapshot replaces the log");
@@ -47,18 +47,18 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Reports that the storage has generated a new snapshot. The next Ready sends it to the
     /// followers that are waiting for one.
-    pub fn snapshot_made(&mut self) {
+    pub fn report_snapshot_generated(&mut self) {
         let first = self.log.first_index();
         let Role::Leader(leader) = &mut self.role else { return };
         for progress in &mut leader.progress {
-            let needs_one = progress.needs_snapshot || progress.next < first;
-            if let ProgressState::Probe { is_waiting } = &mut progress.state
-                && needs_one
+            let needs_snapshot = progress.needs_snapshot || progress.next < first;
+            if let ProgressState::Probe { is_paused } = &mut progress.state
+                && needs_snapshot
             {
-                *is_waiting = false;
+                *is_paused = false;
             }
         }
-        leader.must_look = true;
+        leader.must_send_appends = true;
         self.check_invariants();
     }
 

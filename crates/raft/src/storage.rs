@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_replaces_what_follows_it_and_skips_what_is_compacted() {
+    fn append_overwrites_suffix_and_skips_compacted_entries() {
         let mut storage = MemStorage::new([1]);
         storage.append(&[entry(1, 1), entry(2, 1), entry(3, 1)]);
         storage.append(&[entry(2, 2)]);
@@ -271,12 +271,12 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "log gap before index 3")]
-    fn a_gap_is_the_owners_error() {
+    fn append_panics_on_log_gap() {
         MemStorage::new([1]).append(&[entry(3, 1)]);
     }
 
     #[test]
-    fn the_byte_limit_lets_one_entry_through() {
+    fn size_limit_allows_at_least_one_entry() {
         let mut storage = MemStorage::new([1]);
         storage.append(&[entry(1, 1), entry(2, 1), entry(3, 1)]);
         let cost = entry(1, 1).cost();
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_snapshot_changes_nothing() {
+    fn stale_snapshot_is_rejected() {
         let mut storage = MemStorage::new([1]);
         let meta = SnapshotMeta { index: 5, term: 2, conf: ConfState::of_voters([1, 2]) };
         let snapshot = Snapshot { meta, data: Bytes::new() };

@@ -31,9 +31,9 @@ use crate::{
 /// A leader transfer in progress.
 #[derive(Debug)]
 pub(crate) struct Transfer {
-    pub(crate) wish: Wish,
+    pub(crate) requested: TransferTarget,
     /// The node chosen to take over. While this is set, the leader rejects proposals.
-    pub(crate) heir: Option<u64>,
+    pub(crate) transferee: Option<u64>,
     /// Ticks since the transfer started, or since the transferee was chosen.
     elapsed: u32,
     /// A follower counts as alive only if it has acknowledged this heartbeat round or a later one.
@@ -44,19 +44,19 @@ pub(crate) struct Transfer {
 
 /// The nodes that a leader transfer may choose from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Wish {
+pub(crate) enum TransferTarget {
     /// The node with this id.
     Node(u64),
     /// Any voter except the listed ones.
-    AnybodyBut(Vec<u64>),
+    AnyExcept(Vec<u64>),
 }
 
 impl Transfer {
     /// Returns the id of the transfer target, or 0 if none has been chosen yet.
     pub(crate) fn target(&self) -> u64 {
-        match self.wish {
-            Wish::Node(target) => target,
-            Wish::AnybodyBut(_) => self.heir.unwrap_or(0),
+        match self.requested {
+            TransferTarget::Node(target) => target,
+            TransferTarget::AnyExcept(_) => self.transferee.unwrap_or(0),
         }
     }
 }
@@ -79,24 +79,24 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// The voter with the next higher id, wrapping around, is preferred. After one heartbeat
     /// interval, any other voter qualifies too. If several nodes want to give up leadership, this
     /// order keeps them from passing it back and forth before the other voters have been tried.
-    pub fn hand_over(&mut self, except: Vec<u64>) {
+    pub fn transfer_leader_to_any(&mut self, except: Vec<u64>) {
         if self.role.leader().is_some_and(|leader| leader.transfer.is_none()) {
-            self.begin_transfer(Wish::AnybodyBut(except));
+            self.begin_transfer(TransferTarget::AnyExcept(except));
         }
         self.check_invariants();
     }
 
     /// Returns whether this node is the leader and a leader transfer is in progress.
-    pub fn is_handing_over(&self) -> bool {
+    pub fn is_transferring_leader(&self) -> bool {
         self.role.leader().is_some_and(|leader| leader.transfer.is_some())
     }
 
     /// Returns whether this node is still the leader after sending `TimeoutNow` in a transfer that
     /// has since ended. The transferee may still campaign at any time, so this leader has no lease
     /// for the rest of its term.
-    pub fn has_abdicated_in_vain(&self) -> bool {
+    pub fn has_failed_transfer(&self) -> bool {
         let leader = self.role.leader();
-        leader.is_some_and(|leader| leader.has_abdicated && leader.transfer.is_none())
+        leader.is_some_and(|leader| leader.sent_timeout_now && leader.transfer.is_none())
     }
 
     fn transfer_to(&mut self, target: u64) -> Result<(), TransferError> {
@@ -117,54 +117,56 @@ impl<S: Storage, R: Rng> Node<S, R> {
             return Err(TransferError::NotVoter { target });
         }
         if leader.transfer.as_ref().is_none_or(|transfer| transfer.target() != target) {
-            self.begin_transfer(Wish::Node(target));
+            self.begin_transfer(TransferTarget::Node(target));
         }
         Ok(())
     }
 
-    fn begin_transfer(&mut self, wish: Wish) {
+    fn begin_transfer(&mut self, requested: TransferTarget) {
         sometimes!("raft: leader transfer started");
         // The heartbeat responses also trigger resending of any lost appends.
         self.broadcast_heartbeat();
         let last = self.log.last_index();
         let Role::Leader(leader) = &mut self.role else { return };
         let round = leader.reads.last_round();
-        leader.transfer = Some(Transfer { wish, heir: None, elapsed: 0, round, last });
-        leader.must_look = true;
+        leader.transfer = Some(Transfer { requested, transferee: None, elapsed: 0, round, last });
+        leader.must_send_appends = true;
     }
 
     /// Advances the transfer after a response from `peer`. Chooses `peer` as the transferee if it
     /// qualifies, and sends it `TimeoutNow` once it has caught up.
-    pub(crate) fn finish_transfer(&mut self, peer: u64) {
+    pub(crate) fn advance_transfer(&mut self, peer: u64) {
         let last = self.log.last_index();
         let Some(leader) = self.role.leader() else { return };
         let (Some(transfer), Some(progress)) = (&leader.transfer, leader.get(peer)) else { return };
-        let (matched, has_answered) = (progress.matched, transfer.round <= progress.acked_round);
-        let is_heir = match transfer.heir {
-            Some(heir) => heir == peer,
-            None => has_answered && transfer.last <= matched && self.may_inherit(transfer, peer),
+        let (matched, has_acked) = (progress.matched, transfer.round <= progress.acked_round);
+        let is_transferee = match transfer.transferee {
+            Some(transferee) => transferee == peer,
+            None => {
+                has_acked && transfer.last <= matched && self.is_eligible_transferee(transfer, peer)
+            }
         };
         let next_round = leader.reads.last_round() + 1;
-        let Some(leader) = self.role.leader_mut().filter(|_| is_heir) else { return };
+        let Some(leader) = self.role.leader_mut().filter(|_| is_transferee) else { return };
         let Some(transfer) = &mut leader.transfer else { return };
-        if transfer.heir.is_none() {
-            (transfer.heir, transfer.elapsed) = (Some(peer), 0);
+        if transfer.transferee.is_none() {
+            (transfer.transferee, transfer.elapsed) = (Some(peer), 0);
         }
-        if has_answered && matched == last {
+        if has_acked && matched == last {
             // Resend if the transferee acknowledges another round in this term. It then either
             // missed the message or could not campaign yet.
             transfer.round = next_round;
-            leader.has_abdicated = true;
+            leader.sent_timeout_now = true;
             self.send(peer, MessageBody::TimeoutNow);
         }
     }
 
     /// Returns whether `peer` is currently an eligible target for `transfer`.
-    fn may_inherit(&self, transfer: &Transfer, peer: u64) -> bool {
+    fn is_eligible_transferee(&self, transfer: &Transfer, peer: u64) -> bool {
         let voters = &self.conf.voters;
-        let except = match &transfer.wish {
-            Wish::Node(target) => return *target == peer && voters.contains(&peer),
-            Wish::AnybodyBut(except) => except,
+        let except = match &transfer.requested {
+            TransferTarget::Node(target) => return *target == peer && voters.contains(&peer),
+            TransferTarget::AnyExcept(except) => except,
         };
         let id = self.config.id;
         let others =

@@ -28,7 +28,7 @@ const COMPACT_LOG: u8 = 2;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Payload {
     /// The empty entry that a new leader appends.
-    Nothing,
+    Noop,
     /// A state machine command. It takes effect only if the region's epoch version still equals
     /// `version`.
     Write { version: u64, command: Bytes },
@@ -67,7 +67,7 @@ pub struct SplitChild {
 /// The context of a conf change entry. It holds the region epoch at proposal time and the stores of
 /// the affected peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct EpochAndPeers {
+pub(crate) struct ConfChangeContext {
     pub(crate) epoch: RegionEpoch,
     /// The peers that the change adds or modifies.
     pub(crate) peers: Vec<Peer>,
@@ -77,7 +77,7 @@ impl Payload {
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new();
         match self {
-            Payload::Nothing => {}
+            Payload::Noop => {}
             Payload::Write { version, command } => {
                 // Values can be large, so allocate the exact size up front.
                 let mut bytes = Vec::with_capacity(9 + command.len());
@@ -97,7 +97,7 @@ impl Payload {
     /// Decodes an entry's data. A write command shares the buffer of `data` instead of copying it.
     pub(crate) fn decode(data: &Bytes) -> Result<Payload, DecodeError> {
         if data.is_empty() {
-            return Ok(Payload::Nothing);
+            return Ok(Payload::Noop);
         }
         let mut reader = Reader::new(data);
         match reader.u8()? {
@@ -155,7 +155,7 @@ impl AdminCommand {
     }
 }
 
-impl EpochAndPeers {
+impl ConfChangeContext {
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new();
         writer.u64(self.epoch.conf_ver).u64(self.epoch.version).u32(len32(self.peers.len()));
@@ -165,14 +165,14 @@ impl EpochAndPeers {
         writer.finish().into()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<EpochAndPeers, DecodeError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<ConfChangeContext, DecodeError> {
         let mut reader = Reader::new(bytes);
         let epoch = RegionEpoch { conf_ver: reader.u64()?, version: reader.u64()? };
         let mut peers = Vec::new();
         for _ in 0..reader.u32()? {
             peers.push(get_peer(&mut reader)?);
         }
-        reader.finish().map(|()| EpochAndPeers { epoch, peers })
+        reader.finish().map(|()| ConfChangeContext { epoch, peers })
     }
 }
 
@@ -195,10 +195,10 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn payloads_come_back() {
+    fn payloads_round_trip() {
         let epoch = RegionEpoch { conf_ver: 3, version: 4 };
         let payloads = [
-            Payload::Nothing,
+            Payload::Noop,
             Payload::Write { version: 7, command: Bytes::from_static(b"put") },
             Payload::Write { version: 7, command: Bytes::new() },
             Payload::Admin { epoch, command: AdminCommand::Split { children: vec![child()] } },
@@ -215,12 +215,12 @@ pub(crate) mod tests {
         }
         assert!(Payload::decode(&Bytes::from_static(&[9])).is_err());
         let peer = Peer { id: PeerId(1), store_id: StoreId(2), role: PeerRole::Learner };
-        let context = EpochAndPeers { epoch, peers: vec![peer] };
-        assert_eq!(EpochAndPeers::decode(&context.encode()), Ok(context));
+        let context = ConfChangeContext { epoch, peers: vec![peer] };
+        assert_eq!(ConfChangeContext::decode(&context.encode()), Ok(context));
     }
 
     #[test]
-    fn a_command_shares_the_memory_of_its_entry() {
+    fn decoded_command_shares_entry_buffer() {
         let bytes = Payload::Write { version: 1, command: Bytes::from_static(b"abc") }.encode();
         let Ok(Payload::Write { command, .. }) = Payload::decode(&bytes) else { panic!() };
         assert_eq!(command.as_ptr(), bytes[9..].as_ptr());

@@ -21,7 +21,7 @@ pub struct StoreConfig {
     /// bytes retained for a lagging follower.
     pub log_gc_bytes: u64,
     /// The number of applied entries that log compaction retains for a lagging follower.
-    pub log_gc_spare: u64,
+    pub log_gc_retain_entries: u64,
     /// The interval between heartbeats of an unchanged region to the scheduler, in ticks.
     pub report_ticks: u32,
     /// The number of ticks without a response after which the leader reports a peer as down.
@@ -33,7 +33,7 @@ pub struct StoreConfig {
     /// The maximum number of concurrent split checks. Further checks are queued.
     pub split_checks_max: usize,
     /// The maximum number of snapshots generated concurrently. Further requests are queued.
-    pub snapshots_making_max: usize,
+    pub snapshots_generating_max: usize,
     /// The maximum number of snapshots sent concurrently. Further sends are retried later.
     pub snapshots_sending_max: usize,
     /// The maximum number of snapshots installed concurrently. The store drops further snapshots,
@@ -46,27 +46,27 @@ pub struct StoreConfig {
     /// from its region.
     pub stale_ticks: u32,
     /// The number of idle ticks after which a region hibernates. 0 disables hibernation.
-    pub sleep_ticks: u32,
+    pub hibernate_ticks: u32,
     /// The interval between pings among stores that share a hibernated region, in ticks.
     pub ping_ticks: u64,
     /// The number of ticks without a message after which a store counts as unreachable. Hibernated
     /// followers wake when their leader's store is unreachable.
-    pub silence_ticks: u64,
+    pub store_timeout_ticks: u64,
     /// The number of ticks after which a hibernated follower wakes to check that its leader still
     /// exists.
-    pub doze_ticks: u64,
+    pub hibernate_recheck_ticks: u64,
     /// The maximum number of vote requests buffered for regions that a pending split will create on
     /// this store.
-    pub early_messages_max: usize,
+    pub early_votes_max: usize,
     /// The interval between resolved timestamp updates for regions led by this store, in ticks. 0
     /// disables the updates.
     pub resolve_ticks: u64,
     /// The maximum bytes of requests queued for the poll thread. Further requests fail with
     /// `ServerIsBusy`.
-    pub request_bytes_waiting: usize,
+    pub inbox_request_bytes_max: usize,
     /// The maximum bytes of Raft messages queued for the poll thread. Further messages are dropped,
     /// and Raft resends them.
-    pub message_bytes_waiting: usize,
+    pub inbox_message_bytes_max: usize,
 }
 
 impl StoreConfig {
@@ -78,25 +78,25 @@ impl StoreConfig {
             log_gc_ticks: 30,
             log_gc_entries: 73_000,
             log_gc_bytes: 72 << 20,
-            log_gc_spare: 73_000,
+            log_gc_retain_entries: 73_000,
             report_ticks: 600,
             down_ticks: 20,
             split_check_ticks: 100,
             split: SplitLimits::default(),
             split_checks_max: 8,
-            snapshots_making_max: 4,
+            snapshots_generating_max: 4,
             snapshots_sending_max: 4,
             snapshots_receiving_max: 4,
             snapshot_ticks: 100,
             stale_ticks: 32,
-            sleep_ticks: 24,
+            hibernate_ticks: 24,
             ping_ticks: 2,
-            silence_ticks: 8,
-            doze_ticks: 6000,
-            early_messages_max: 256,
+            store_timeout_ticks: 8,
+            hibernate_recheck_ticks: 6000,
+            early_votes_max: 256,
             resolve_ticks: 10,
-            request_bytes_waiting: limits::WRITE_BYTES_WAITING_MAX,
-            message_bytes_waiting: limits::RAFT_BYTES_WAITING_MAX,
+            inbox_request_bytes_max: limits::WRITE_BYTES_WAITING_MAX,
+            inbox_message_bytes_max: limits::RAFT_BYTES_WAITING_MAX,
         }
     }
 }

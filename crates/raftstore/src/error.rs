@@ -22,7 +22,9 @@ pub enum Error {
     },
     /// The Raft log does not connect to the engine's applied index, so entries are missing.
     #[error(
-        "entries are missing from region {region}: applied index is {applied}, but the Raft log starts after index {base}; the engine has lost durable writes, so remove the store and let the scheduler replace its peers"
+        "entries are missing from region {region}: applied index is {applied}, but the Raft log \
+         starts after index {base}; the engine has lost durable writes, so remove the store and \
+         let the scheduler replace its peers"
     )]
     Gap {
         /// The affected region.
@@ -34,7 +36,7 @@ pub enum Error {
     },
     /// A record is corrupt or was written by a newer version.
     #[error("region {region}: {error}")]
-    Damaged {
+    Corrupt {
         /// The affected region.
         region: RegionId,
         /// The underlying decoding error.
@@ -50,20 +52,20 @@ impl Error {
     pub fn code(&self) -> Code {
         match self {
             Error::Engine(error) | Error::Log(raft_log::Error::Failed(error)) => error.code(),
-            Error::Damaged { error, .. } if error.is_newer() => Code::NewerFormat,
-            Error::Log(_) | Error::Raft { .. } | Error::Gap { .. } | Error::Damaged { .. } => {
+            Error::Corrupt { error, .. } if error.is_newer() => Code::NewerFormat,
+            Error::Log(_) | Error::Raft { .. } | Error::Gap { .. } | Error::Corrupt { .. } => {
                 Code::Corrupt
             }
         }
     }
 
     /// Returns the error that stops the store after one of its threads has panicked.
-    pub(crate) fn bug() -> Error {
+    pub(crate) fn panicked() -> Error {
         let detail = "a raftstore thread panicked; see the panic message".to_owned();
         Error::Engine(engine::Error::Corrupt { path: "the store".into(), detail })
     }
 
-    pub(crate) fn damaged(region: RegionId, error: DecodeError) -> Error {
-        Error::Damaged { region, error }
+    pub(crate) fn corrupt(region: RegionId, error: DecodeError) -> Error {
+        Error::Corrupt { region, error }
     }
 }

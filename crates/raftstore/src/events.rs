@@ -1,4 +1,5 @@
-//! The inputs that a driver feeds to a [`Store`](crate::Store), and the outputs that the driver must perform.
+//! The inputs that a driver feeds to a [`Store`](crate::Store), and the outputs that the driver
+//! must perform.
 
 use raft_log::Ticket;
 use types::{
@@ -10,7 +11,7 @@ use crate::{
     message::StoreMessage,
     peer::view::{Lease, PeerView},
     report::RegionReport,
-    request::{DiskRoom, Request, Response, Token},
+    request::{DiskSpace, Request, Response, Token},
     snapshot::Descriptor,
     split_check::{SplitCheck, SplitJob},
     state::ApplyState,
@@ -23,7 +24,7 @@ pub enum Input<A> {
     Tick,
     /// The driver was paused and skipped ticks, so more time has elapsed than the store has
     /// counted.
-    TimeLost,
+    TicksMissed,
     /// A message from another store. A snapshot message is delivered only after its file has
     /// arrived.
     Message(Box<StoreMessage>),
@@ -36,7 +37,7 @@ pub enum Input<A> {
     /// All engine writes that preceded the last [`Output::SyncEngine`] are durable.
     EngineSynced,
     /// The result of [`Output::GenerateSnapshot`].
-    SnapshotMade {
+    SnapshotGenerated {
         /// The snapshot's region.
         region_id: RegionId,
         /// The generated snapshot, or `None` if generation failed.
@@ -62,21 +63,21 @@ pub enum Input<A> {
     },
     /// The free disk space level has changed. It only restricts writes to leaders on this store.
     /// Reads, admin commands and replication to followers continue at any level.
-    DiskRoom(DiskRoom),
+    DiskSpace(DiskSpace),
     /// Requests a heartbeat from every leader on this store, because the scheduler may have lost
     /// its region state.
     ReportAll,
     /// Starts transferring all leaders away before the store shuts down. The store keeps serving,
     /// and emits [`Output::LeadersDrained`] when it is done.
-    HandOver {
+    DrainLeaders {
         /// Other stores that are shutting down too. They are not used as transfer targets.
         stopping: Vec<StoreId>,
     },
     /// The result of [`Output::FetchRegion`]: the region as one of its leaders last reported it to
     /// the scheduler.
-    RegionKnown(Region),
+    RegionFetched(Region),
     /// The result of [`Output::ScanLocks`].
-    Resolve {
+    LocksScanned {
         /// The `since` value from the output.
         since: u64,
         /// A timestamp fetched after the output was emitted. It must differ from the timestamp of
@@ -84,11 +85,11 @@ pub enum Input<A> {
         ts: TimeStamp,
         /// Key ranges in which a transaction may still commit at or below `ts`, each with the
         /// timestamp up to which it is resolved.
-        held: Vec<(KeyRange, TimeStamp)>,
+        locked: Vec<(KeyRange, TimeStamp)>,
     },
     /// Clears the follower read with this number ([`Output::CheckReadTs`]). No transaction can
     /// still choose a commit timestamp at or below the read's timestamp.
-    ReadNoted(u64),
+    ReadCleared(u64),
     /// The transport failed to send a message to a peer.
     Unreachable {
         /// The unreachable peer's region.
@@ -117,19 +118,19 @@ pub enum Output<A> {
         descriptor: Descriptor,
     },
     /// Generate a snapshot of a region, then deliver [`Input::SnapshotGenerated`].
-    MakeSnapshot {
+    GenerateSnapshot {
         /// The region to snapshot.
         region_id: RegionId,
     },
     /// Delete the files of a region's received snapshots.
-    ForgetSnapshot {
+    DeleteReceivedSnapshots {
         /// The snapshots' region.
         region_id: RegionId,
         /// The log position of the newest snapshot to delete.
         applied: ApplyState,
     },
     /// Delete the file of a snapshot that this store generated.
-    ForgetMade {
+    DeleteGeneratedSnapshot {
         /// The snapshot's region.
         region_id: RegionId,
         /// The snapshot's log position.
@@ -166,7 +167,7 @@ pub enum Output<A> {
         lease: Lease,
     },
     /// The store no longer runs a peer of this region, so the driver must remove its view.
-    Gone {
+    PeerStopped {
         /// The stopped peer's region.
         region_id: RegionId,
     },
@@ -174,7 +175,7 @@ pub enum Output<A> {
     Report(Box<RegionReport>),
     /// Fetch a region from the scheduler, and deliver [`Input::RegionFetched`] if it exists. A peer
     /// emits this periodically while it has no leader.
-    AskRegion {
+    FetchRegion {
         /// The region to fetch.
         region_id: RegionId,
     },
@@ -185,7 +186,7 @@ pub enum Output<A> {
     /// 2. Raise `max_ts`, so that commit timestamps chosen from now on are higher.
     /// 3. Scan the in-flight locks.
     /// 4. Scan the applied locks.
-    Resolve {
+    ScanLocks {
         /// The tick at which the scan was requested.
         since: u64,
     },
@@ -199,7 +200,7 @@ pub enum Output<A> {
     /// timestamps chosen from now on are higher. It then delivers [`Input::ReadCleared`], unless a
     /// commit at or below the timestamp is in flight. The store repeats this output until the read
     /// is cleared.
-    ReadAt {
+    CheckReadTs {
         /// Identifies the read.
         number: u64,
         /// The key range to read, encoded as in the engine.
@@ -219,14 +220,14 @@ pub enum Output<A> {
     },
     /// The store has no transferable leaders left. It emits this once after
     /// [`Input::DrainLeaders`].
-    HandedOver {
+    LeadersDrained {
         /// The number of regions whose leadership moved to another store.
-        gone: usize,
+        transferred: usize,
         /// The number of regions whose leader transfer failed.
-        stayed: usize,
+        remaining: usize,
     },
     /// Report to the scheduler that a region led by this store has split.
-    WasSplit {
+    ReportSplit {
         /// The resulting regions in key order. The first one keeps the parent's ID.
         regions: Vec<Region>,
     },

@@ -17,14 +17,14 @@ use raft_log::{LogEntry, RaftLog};
 use types::{Region, RegionId, codec::DecodeError};
 
 use crate::{
-    command::{AdminCommand, EpochAndPeers, Payload},
+    command::{AdminCommand, ConfChangeContext, Payload},
     error::{Error, Result},
     log_storage::from_log,
     state,
 };
 
 /// The maximum bytes of log entries read at a time.
-const PIECE: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Returns the highest store, region or peer ID that this store knows. This includes destroyed
 /// peers and IDs in unapplied log entries. It is safe to call while the store is running.
@@ -46,13 +46,13 @@ pub fn highest_id(engine: &dyn Engine, log: &RaftLog) -> Result<u64> {
 /// Returns whether a region that starts at `start` is a different region from `known`, despite
 /// having the same ID. A region's start key never changes, because a split only removes keys from
 /// the end of the range.
-pub(crate) fn is_another(known: &Region, start: &[u8]) -> bool {
+pub(crate) fn is_id_collision(known: &Region, start: &[u8]) -> bool {
     !known.peers.is_empty() && known.range.start != start
 }
 
 fn highest_of(region: &Region) -> u64 {
-    let of_peers = region.peers.iter().map(|peer| peer.id.0.max(peer.store_id.0));
-    of_peers.fold(region.id.0, u64::max)
+    let peer_ids = region.peers.iter().map(|peer| peer.id.0.max(peer.store_id.0));
+    peer_ids.fold(region.id.0, u64::max)
 }
 
 /// Returns the highest ID in a region's unapplied log entries.
@@ -62,7 +62,7 @@ fn highest_in_log(engine: &dyn Engine, log: &RaftLog, region: RegionId) -> Resul
     while let Some(bounds) = log.bounds(region.0) {
         // Entries before the start of the log are already applied or covered by a snapshot.
         seen = seen.max(bounds.base_index);
-        let entries = match log.entries(region.0, seen + 1, bounds.last_index + 1, PIECE) {
+        let entries = match log.entries(region.0, seen + 1, bounds.last_index + 1, CHUNK_BYTES) {
             Ok(entries) => entries,
             // The log was compacted or truncated after its bounds were read. Retry.
             Err(raft_log::Error::Compacted { .. } | raft_log::Error::Unavailable { .. }) => {
@@ -80,26 +80,30 @@ fn highest_in_log(engine: &dyn Engine, log: &RaftLog, region: RegionId) -> Resul
 }
 
 fn highest_in_entry(region: RegionId, entry: LogEntry) -> Result<u64> {
-    let damaged = |error| Error::damaged(region, error);
-    let entry = from_log(entry).map_err(|_| damaged(DecodeError::Invalid("entry kind")))?;
+    let corrupt = |error| Error::corrupt(region, error);
+    let entry = from_log(entry).map_err(|_| corrupt(DecodeError::Invalid("entry kind")))?;
     if entry.kind == EntryKind::ConfChange {
-        let change = ConfChange::decode(&entry.data).map_err(damaged)?;
+        let change = ConfChange::decode(&entry.data).map_err(corrupt)?;
         // The leader's automatic change to leave a joint configuration has no context and thus no
         // IDs.
         if change.context.is_empty() {
             return Ok(0);
         }
-        let said = EpochAndPeers::decode(&change.context).map_err(damaged)?;
-        return Ok(said.peers.iter().map(|peer| peer.id.0.max(peer.store_id.0)).fold(0, u64::max));
+        let context = ConfChangeContext::decode(&change.context).map_err(corrupt)?;
+        return Ok(context
+            .peers
+            .iter()
+            .map(|peer| peer.id.0.max(peer.store_id.0))
+            .fold(0, u64::max));
     }
-    match Payload::decode(&entry.data).map_err(damaged)? {
+    match Payload::decode(&entry.data).map_err(corrupt)? {
         Payload::Admin { command: AdminCommand::Split { children }, .. } => {
             let ids = children.iter().flat_map(|child| {
                 child.peer_ids.iter().map(|peer| peer.0).chain([child.region_id.0])
             });
             Ok(ids.fold(0, u64::max))
         }
-        Payload::Nothing | Payload::Write { .. } | Payload::Admin { .. } => Ok(0),
+        Payload::Noop | Payload::Write { .. } | Payload::Admin { .. } => Ok(0),
     }
 }
 
@@ -139,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn every_id_counts_that_a_store_knows_from_somewhere() {
+    fn highest_id_covers_engine_and_log() {
         let fs = SimFs::new();
         fs.create_dir_all(Path::new("/store")).unwrap();
         let opened = RaftLog::open(Arc::new(fs), Path::new("/store/raft"), &Options::in_memory());
@@ -169,7 +173,7 @@ mod tests {
         append(&log, 7, FIRST_INDEX + 1, EntryKind::Normal, split);
         assert_eq!(highest(), 33, "IDs in an unapplied split should count");
 
-        let context = EpochAndPeers { epoch, peers: vec![peer(40, 41)] }.encode();
+        let context = ConfChangeContext { epoch, peers: vec![peer(40, 41)] }.encode();
         let changes = vec![ConfChangeSingle { kind: ConfChangeKind::AddLearner, id: 40 }];
         let change = ConfChange { changes, context, ..ConfChange::default() };
         append(&log, 7, FIRST_INDEX + 2, EntryKind::ConfChange, change.encode());

@@ -59,7 +59,7 @@ pub mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-pub use apply::{Applier, Machine};
+pub use apply::{Applier, StateMachine};
 pub use command::{AdminCommand, SplitChild};
 pub use config::StoreConfig;
 pub use error::{Error, Result};

@@ -25,7 +25,7 @@ pub(crate) struct LogStorage {
     /// The most recently generated snapshot, cached for Raft to send.
     snapshot: RefCell<Option<Box<Snapshot>>>,
     /// The minimum index of a snapshot that Raft requested and the cache could not provide.
-    wanted: Cell<Option<u64>>,
+    requested_index: Cell<Option<u64>>,
     /// Whether Raft has used the cached snapshot since the last call to `take_used`.
     is_used: Cell<bool>,
 }
@@ -41,7 +41,7 @@ impl LogStorage {
     ) -> Result<LogStorage, Error> {
         let mut hard_state = match log.state(region.0) {
             Some(bytes) => {
-                HardState::decode(&bytes).map_err(|error| Error::damaged(region, error))?
+                HardState::decode(&bytes).map_err(|error| Error::corrupt(region, error))?
             }
             None => HardState::default(),
         };
@@ -52,18 +52,22 @@ impl LogStorage {
         // the commit index alone is never fsynced.
         hard_state.commit = hard_state.commit.max(applied);
         let initial = RefCell::new(Some(Box::new((hard_state, conf))));
-        let (snapshot, wanted, is_used) = (RefCell::default(), Cell::default(), Cell::default());
-        Ok(LogStorage { region, log, initial, snapshot, wanted, is_used })
+        let (snapshot, requested_index, is_used) =
+            (RefCell::default(), Cell::default(), Cell::default());
+        Ok(LogStorage { region, log, initial, snapshot, requested_index, is_used })
     }
 
     /// Returns and clears the minimum index of the snapshot that Raft has requested.
-    pub(crate) fn take_wanted(&self) -> Option<u64> {
-        self.wanted.take()
+    pub(crate) fn take_requested_index(&self) -> Option<u64> {
+        self.requested_index.take()
     }
 
     /// Caches a generated snapshot. Returns the log position of the snapshot that it replaces.
-    pub(crate) fn keep_snapshot(&self, snapshot: Snapshot) -> Option<ApplyState> {
-        self.snapshot.borrow_mut().replace(Box::new(snapshot)).map(|before| stands_at(&before))
+    pub(crate) fn cache_snapshot(&self, snapshot: Snapshot) -> Option<ApplyState> {
+        self.snapshot
+            .borrow_mut()
+            .replace(Box::new(snapshot))
+            .map(|previous| snapshot_position(&previous))
     }
 
     /// Returns whether a snapshot is cached.
@@ -79,11 +83,11 @@ impl LogStorage {
     /// Drops the cached snapshot and returns its log position. This is required when the region
     /// changes, because the old snapshot may overlap regions that the receiver already has.
     pub(crate) fn drop_snapshot(&self) -> Option<ApplyState> {
-        self.snapshot.borrow_mut().take().map(|before| stands_at(&before))
+        self.snapshot.borrow_mut().take().map(|previous| snapshot_position(&previous))
     }
 }
 
-fn stands_at(snapshot: &Snapshot) -> ApplyState {
+fn snapshot_position(snapshot: &Snapshot) -> ApplyState {
     ApplyState { index: snapshot.meta.index, term: snapshot.meta.term }
 }
 
@@ -101,7 +105,10 @@ pub(crate) fn from_log(entry: LogEntry) -> Result<Entry, StorageError> {
         NORMAL => EntryKind::Normal,
         CONF_CHANGE => EntryKind::ConfChange,
         kind => {
-            return Err(StorageError::Failed(format!("log entry {} has unknown kind {kind}", entry.index)));
+            return Err(StorageError::Failed(format!(
+                "log entry {} has unknown kind {kind}",
+                entry.index
+            )));
         }
     };
     Ok(Entry { term: entry.term, index: entry.index, kind, data: entry.data })
@@ -148,7 +155,7 @@ impl raft::Storage for LogStorage {
             self.is_used.set(true);
             return Ok(Snapshot::clone(snapshot));
         }
-        self.wanted.set(Some(request_index));
+        self.requested_index.set(Some(request_index));
         Err(StorageError::Unavailable)
     }
 }

@@ -33,19 +33,19 @@ pub enum MessageBody {
     },
     /// Sent by a peer that has no leader. The receiver responds with [`MessageBody::PeerRemoved`]
     /// if it knows that the sender was removed.
-    AmIMember,
+    CheckStalePeer,
     /// A store-level notice that these idle leaders are hibernating, and that their followers
     /// should too. It implies that each region's log is fully replicated and committed.
-    Sleep {
+    Hibernate {
         /// One notice for each affected peer on the receiving store.
-        regions: Vec<Asleep>,
+        regions: Vec<HibernateNotice>,
     },
     /// Wakes the receiving peer, because the sender cannot hibernate.
     Wake,
     /// A store-level liveness signal. It replaces the Raft heartbeats of all hibernated regions.
     Ping,
     /// Notifies the receiver that it was removed from the region and must destroy itself.
-    Gone {
+    PeerRemoved {
         /// A newer state of the region that does not include the receiver.
         region: Region,
     },
@@ -59,7 +59,7 @@ pub enum MessageBody {
     },
     /// A store-level request to confirm that the sender still leads these regions. Each region's
     /// resolved timestamp becomes valid once a quorum confirms.
-    Resolve {
+    CheckLeader {
         /// Identifies the round. A store never uses the same timestamp twice.
         ts: TimeStamp,
         /// The regions and their proposed resolved timestamps.
@@ -67,11 +67,11 @@ pub enum MessageBody {
     },
     /// The store-level response to [`MessageBody::CheckLeader`]. It confirms that the sender's
     /// peers have not seen a later term.
-    Agree {
+    CheckLeaderResponse {
         /// The timestamp that identifies the round.
         ts: TimeStamp,
         /// The regions that the sender does not confirm.
-        but: Vec<RegionId>,
+        except: Vec<RegionId>,
     },
     /// A store-level notice that a quorum confirmed a [`MessageBody::CheckLeader`] round, so its
     /// resolved timestamps are valid.
@@ -79,13 +79,13 @@ pub enum MessageBody {
         /// The timestamp that identifies the round.
         ts: TimeStamp,
         /// The regions that did not reach a quorum.
-        but: Vec<RegionId>,
+        except: Vec<RegionId>,
     },
 }
 
 /// A leader's notice to one follower that the region is hibernating.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asleep {
+pub struct HibernateNotice {
     /// The hibernating region.
     pub region_id: RegionId,
     /// The leader's peer ID.

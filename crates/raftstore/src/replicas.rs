@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use engine::Engine;
 use raft_log::RaftLog;
-use types::{Holds, LogPoint, Replica, StoreId};
+use types::{LogPoint, Replica, ReplicaContents, StoreId};
 
 use crate::{
     error::Result,
@@ -21,7 +21,7 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, own: StoreId) -> Result<Vec<
     // snapshot is being installed.
     let mut logs = BTreeMap::new();
     for region in log.regions() {
-        logs.insert(region, ends(log, region)?);
+        logs.insert(region, log_span(log, region)?);
     }
     let snapshot = engine.snapshot()?;
     let mut replicas = Vec::new();
@@ -32,9 +32,9 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, own: StoreId) -> Result<Vec<
         let applied = LogPoint { term: applied.term, index: applied.index };
         let (base, last) = logs.get(&region.id.0).copied().unwrap_or_default();
         let holds = match found.state {
-            PeerState::Tombstone => Holds::Nothing,
-            PeerState::Normal if applied.index < base => Holds::Part,
-            PeerState::Normal => Holds::Data,
+            PeerState::Tombstone => ReplicaContents::Nothing,
+            PeerState::Normal if applied.index < base => ReplicaContents::Part,
+            PeerState::Normal => ReplicaContents::Data,
         };
         replicas.push(Replica { region, peer, holds, applied, last: last.max(applied) });
     }
@@ -42,7 +42,7 @@ pub fn replicas(engine: &dyn Engine, log: &RaftLog, own: StoreId) -> Result<Vec<
 }
 
 /// Returns the base index of a region's log and the position of its last entry.
-fn ends(log: &RaftLog, region: u64) -> Result<(u64, LogPoint)> {
+fn log_span(log: &RaftLog, region: u64) -> Result<(u64, LogPoint)> {
     while let Some(bounds) = log.bounds(region) {
         match log.term(region, bounds.last_index) {
             Ok(term) => {

@@ -69,18 +69,18 @@ pub enum RequestKind {
     SplitHalf,
     /// Changes the region's membership. One change is applied in a single step, and several use
     /// joint consensus.
-    ChangeMembers {
+    ConfChange {
         /// The peers to change, each with its new role. `None` removes the peer.
         changes: Vec<(Option<PeerRole>, Member)>,
     },
     /// Makes this store's peer the only voter of a region that has permanently lost its quorum
     /// (`admin/force_leader.rs`). The request carries the region's current epoch.
-    GoOnAlone {
+    ForceLeader {
         /// The desired state of the region after recovery.
         region: Region,
     },
     /// Creates an empty region for a range that has lost all of its replicas.
-    BeginEmpty {
+    CreateEmpty {
         /// The region to create. It must have exactly one peer.
         region: Region,
     },
@@ -93,24 +93,24 @@ pub enum RequestKind {
 
 /// The free disk space level of a store, which determines the writes that its leaders accept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DiskRoom {
+pub enum DiskSpace {
     /// The disk is full. Leaders reject all writes.
     None,
     /// The disk is almost full. Leaders accept only deletions and commands that finish a
     /// transaction.
-    Little,
+    Low,
     /// Leaders accept all writes.
     #[default]
-    Enough,
+    Sufficient,
 }
 
 impl RequestKind {
     /// Returns the free space level that the leader needs to accept the request.
-    pub(crate) fn required_space(&self) -> DiskRoom {
+    pub(crate) fn required_space(&self) -> DiskSpace {
         match self {
-            RequestKind::Write { is_urgent: false, .. } => DiskRoom::Enough,
-            RequestKind::Write { is_urgent: true, .. } => DiskRoom::Little,
-            _ => DiskRoom::None,
+            RequestKind::Write { is_urgent: false, .. } => DiskSpace::Sufficient,
+            RequestKind::Write { is_urgent: true, .. } => DiskSpace::Low,
+            _ => DiskSpace::None,
         }
     }
 }
@@ -123,7 +123,7 @@ pub enum Response<A> {
     /// The admin command was applied and resulted in these regions.
     Changed(Vec<Region>),
     /// The operation has started and completes asynchronously.
-    Begun,
+    Accepted,
 }
 
 /// The reason why a request was rejected before it reached the Raft log.

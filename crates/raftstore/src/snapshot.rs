@@ -17,7 +17,7 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
 };
 
-use engine::{Engine, Family};
+use engine::{ColumnFamily, Engine};
 use raft::{Snapshot, SnapshotMeta};
 use runtime::fs::{File, Fs};
 use types::{
@@ -112,7 +112,7 @@ impl Snapshots {
     pub fn open(fs: Arc<dyn Fs>, dir: &Path) -> Result<Snapshots> {
         let create = || {
             fs.create_dir_all(dir)?;
-            dir.parent().map_or(Ok(()), |above| fs.sync_dir(above))?;
+            dir.parent().map_or(Ok(()), |parent| fs.sync_dir(parent))?;
             Snapshots::remove_leftovers(&*fs, dir)
         };
         create().map_err(|error| io(dir, error))?;
@@ -120,12 +120,12 @@ impl Snapshots {
     }
 
     /// Returns the path of a snapshot that this store generated.
-    pub fn made(&self, region: RegionId, applied: ApplyState) -> PathBuf {
+    pub fn generated_path(&self, region: RegionId, applied: ApplyState) -> PathBuf {
         self.dir.join(FileName { was_received: false, region, applied }.to_string())
     }
 
     /// Returns the path of a snapshot received from another store.
-    pub fn received(&self, region: RegionId, applied: ApplyState) -> PathBuf {
+    pub fn received_path(&self, region: RegionId, applied: ApplyState) -> PathBuf {
         self.dir.join(FileName { was_received: true, region, applied }.to_string())
     }
 
@@ -134,7 +134,7 @@ impl Snapshots {
     ///
     /// # Errors
     /// Returns an error if reading the engine or writing the file fails.
-    pub fn make(&self, engine: &dyn Engine, region: RegionId) -> Result<Option<Descriptor>> {
+    pub fn generate(&self, engine: &dyn Engine, region: RegionId) -> Result<Option<Descriptor>> {
         let snapshot = engine.snapshot()?;
         let (Some(found), Some(applied)) =
             (state::region_state(&*snapshot, region)?, state::apply_state(&*snapshot, region)?)
@@ -145,7 +145,7 @@ impl Snapshots {
             return Ok(None);
         }
         let region = found.region;
-        let path = self.made(region.id, applied);
+        let path = self.generated_path(region.id, applied);
         if let Some(bytes) = self.size(&path)? {
             return Ok(Some(Descriptor { region, applied, bytes }));
         }
@@ -169,7 +169,7 @@ impl Snapshots {
         applied: ApplyState,
         path: &Path,
     ) -> Result<u64> {
-        let mut output = Output::begin(&*self.fs, path)?;
+        let mut output = Output::open_file(&*self.fs, path)?;
         let mut header = Writer::new();
         header.u8(HEADER).u64(applied.index).u64(applied.term);
         put_region(&mut header, region);
@@ -177,7 +177,7 @@ impl Snapshots {
         output.record(&header.finish())?;
         let mut total = 0u64;
         for cf in Cf::ALL {
-            let mut iter = snapshot.scan(Family::from(cf), &region.range)?;
+            let mut iter = snapshot.scan(ColumnFamily::from(cf), &region.range)?;
             let mut valid = iter.seek_to_first()?;
             let mut chunk = Chunk::new(cf);
             while valid {
@@ -199,8 +199,8 @@ impl Snapshots {
     /// # Errors
     /// Returns an error if the file is missing or corrupt, or holds a different snapshot.
     pub fn source(&self, descriptor: &Descriptor) -> Result<Box<dyn SnapshotSource>> {
-        let path = self.received(descriptor.region.id, descriptor.applied);
-        let mut input = Input::begin(&*self.fs, &path)?;
+        let path = self.received_path(descriptor.region.id, descriptor.applied);
+        let mut input = Input::open_file(&*self.fs, &path)?;
         let header = input.record()?;
         let mut reader = Reader::new(&header);
         let parse = |reader: &mut Reader<'_>| {
@@ -211,9 +211,14 @@ impl Snapshots {
             Ok((applied, get_region(reader)?, TimeStamp(reader.u64()?)))
         };
         let (applied, region, safe_point) =
-            parse(&mut reader).map_err(|error| damaged(&path, error))?;
+            parse(&mut reader).map_err(|error| corrupt(&path, error))?;
         if (applied, &region) != (descriptor.applied, &descriptor.region) {
-            return Err(damaged(&path, DecodeError::Invalid("snapshot header: region or index does not match the descriptor")));
+            return Err(corrupt(
+                &path,
+                DecodeError::Invalid(
+                    "snapshot header: region or index does not match the descriptor",
+                ),
+            ));
         }
         Ok(Box::new(FileSource { input, pairs: 0, last: None, safe_point }))
     }
@@ -225,40 +230,43 @@ impl Snapshots {
         region: RegionId,
         applied: ApplyState,
     ) -> Result<Option<Descriptor>> {
-        let path = self.received(region, applied);
+        let path = self.received_path(region, applied);
         let Some(bytes) = self.size(&path)? else { return Ok(None) };
-        let header = Input::begin(&*self.fs, &path)?.record()?;
+        let header = Input::open_file(&*self.fs, &path)?.record()?;
         let mut reader = Reader::new(&header);
         let region = reader
             .take(17)
             .and_then(|_| get_region(&mut reader))
-            .map_err(|error| damaged(&path, error))?;
+            .map_err(|error| corrupt(&path, error))?;
         Ok(Some(Descriptor { region, applied, bytes }))
     }
 
     /// Deletes a region's received snapshots at or before `applied`. The peer has applied that
     /// index, so it will never install them.
-    pub fn forget_received(&self, region: RegionId, applied: ApplyState) -> Result<()> {
+    pub fn delete_received(&self, region: RegionId, applied: ApplyState) -> Result<()> {
         self.remove_if(|file| {
             file.was_received && file.region == region && file.applied.index <= applied.index
         })
     }
 
     /// Deletes the file of a snapshot that this store generated.
-    pub fn forget_made(&self, region: RegionId, applied: ApplyState) -> Result<()> {
+    pub fn delete_generated(&self, region: RegionId, applied: ApplyState) -> Result<()> {
         self.remove_if(|file| *file == FileName { was_received: false, region, applied })
     }
 
     /// Deletes all snapshot files except the received snapshots in `needed`. Nothing refers to the
     /// other files after a restart.
-    pub(crate) fn remove_all_but(&self, needed: &BTreeSet<(RegionId, ApplyState)>) -> Result<()> {
+    pub(crate) fn remove_all_except(
+        &self,
+        needed: &BTreeSet<(RegionId, ApplyState)>,
+    ) -> Result<()> {
         self.remove_if(|file| !(file.was_received && needed.contains(&(file.region, file.applied))))
     }
 
-    fn remove_if(&self, goes: impl Fn(&FileName) -> bool) -> Result<()> {
+    fn remove_if(&self, predicate: impl Fn(&FileName) -> bool) -> Result<()> {
         let paths = self.fs.list(&self.dir).map_err(|error| io(&self.dir, error))?;
         for path in paths {
-            if FileName::parse(&path).is_some_and(|file| goes(&file)) {
+            if FileName::parse(&path).is_some_and(|file| predicate(&file)) {
                 self.fs.remove(&path).map_err(|error| io(&path, error))?;
             }
         }
@@ -342,7 +350,7 @@ struct Output<'a> {
 }
 
 impl<'a> Output<'a> {
-    fn begin(fs: &dyn Fs, path: &'a Path) -> Result<Output<'a>> {
+    fn open_file(fs: &dyn Fs, path: &'a Path) -> Result<Output<'a>> {
         let open = || {
             let file = fs.open(path)?;
             file.set_len(0)?;
@@ -371,7 +379,7 @@ struct Input {
 }
 
 impl Input {
-    fn begin(fs: &dyn Fs, path: &Path) -> Result<Input> {
+    fn open_file(fs: &dyn Fs, path: &Path) -> Result<Input> {
         let open = || {
             let file = fs.open(path)?;
             let len = file.len()?;
@@ -387,13 +395,13 @@ impl Input {
         self.read(&mut frame)?;
         let len = u32::from_be_bytes(frame) as usize;
         if RECORD_BYTES_MAX < len {
-            return Err(damaged(&self.path, DecodeError::Invalid("record length")));
+            return Err(corrupt(&self.path, DecodeError::Invalid("record length")));
         }
         // The length includes the version byte, which is the last byte of the record header.
         let mut bytes = vec![0; RECORD_HEADER - 1 + len];
         self.read(&mut bytes)?;
         let (_, payload, read) =
-            codec::get_record(&bytes).map_err(|error| damaged(&self.path, error))?;
+            codec::get_record(&bytes).map_err(|error| corrupt(&self.path, error))?;
         let (start, len) = (payload.as_ptr() as usize - bytes.as_ptr() as usize, payload.len());
         self.offset += read as u64;
         Ok(Bytes::from(bytes).slice(start..start + len))
@@ -401,7 +409,10 @@ impl Input {
 
     fn read(&self, bytes: &mut [u8]) -> Result<()> {
         if self.len < self.offset + bytes.len() as u64 {
-            return Err(damaged(&self.path, DecodeError::Invalid("record: unexpected end of file")));
+            return Err(corrupt(
+                &self.path,
+                DecodeError::Invalid("record: unexpected end of file"),
+            ));
         }
         self.file.read_exact_at(bytes, self.offset).map_err(|error| io(&self.path, error))
     }
@@ -427,7 +438,8 @@ impl SnapshotSource for FileSource {
         let mut reader = Reader::new(&payload);
         let parsed = (|| match reader.u8()? {
             CHUNK => {
-                let cf = Cf::from_byte(reader.u8()?).ok_or(DecodeError::Invalid("column family"))?;
+                let cf =
+                    Cf::from_byte(reader.u8()?).ok_or(DecodeError::Invalid("column family"))?;
                 let count = reader.u32()?;
                 let mut pairs = Vec::new();
                 for _ in 0..count {
@@ -444,7 +456,7 @@ impl SnapshotSource for FileSource {
             END => Err(DecodeError::Invalid("key count")),
             _ => Err(DecodeError::NewerKind("a record")),
         })()
-        .map_err(|error| damaged(&self.input.path, error))?;
+        .map_err(|error| corrupt(&self.input.path, error))?;
         self.pairs += parsed.as_ref().map_or(0, |(_, pairs): &Pairs| pairs.len() as u64);
         Ok(parsed)
     }
@@ -458,6 +470,6 @@ fn io(path: &Path, error: std::io::Error) -> Error {
     })
 }
 
-fn damaged(path: &Path, error: DecodeError) -> Error {
+fn corrupt(path: &Path, error: DecodeError) -> Error {
     Error::Engine(engine::Error::unreadable(path, error.to_string(), &error))
 }

@@ -8,18 +8,18 @@
 //! With [`KeyEncoding::Encoded`], a split never separates the MVCC versions of a user key, in any
 //! column family.
 
-use engine::{Engine, Family, Iter, Snapshot};
+use engine::{ColumnFamily, Engine, Iter, Snapshot};
 use types::{Bytes, Cf, KeyRange, RegionEpoch, RegionId, key};
 
 use crate::error::Result;
 
 /// The bytes to scan before asking the engine for a size estimate. An estimate costs more than a
 /// scan of this size.
-const LOOK_BYTES: u64 = 1 << 20;
+const ESTIMATE_AFTER_BYTES: u64 = 1 << 20;
 
 /// The bytes to scan from one engine snapshot before taking a new one. A snapshot pins in-memory
 /// data, regardless of how much is written after it.
-const MOMENT_BYTES: u64 = if cfg!(test) { 50 } else { 8 << 20 };
+const BYTES_PER_SNAPSHOT: u64 = if cfg!(test) { 50 } else { 8 << 20 };
 
 /// The maximum number of split keys per check. A later check splits the remainder.
 const SPLIT_KEYS_MAX: usize = 32;
@@ -51,7 +51,7 @@ impl Default for SplitLimits {
 
 /// The encoding of keys in the engine, which determines the valid split keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyForm {
+pub enum KeyEncoding {
     /// Keys are stored unmodified, and any key is a valid split key.
     Raw,
     /// Keys are memcomparable-encoded and may have a timestamp suffix. A split key never includes
@@ -61,7 +61,7 @@ pub enum KeyForm {
 
 /// The kind of split check to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SplitAim {
+pub enum SplitCheckKind {
     /// Checks the region against the limits, and finds split keys if it exceeds them ([`check`]).
     Limits,
     /// Finds the region's middle key ([`halve`]).
@@ -90,7 +90,7 @@ pub struct SplitJob {
     /// The region's key range.
     pub range: KeyRange,
     /// The kind of check.
-    pub aim: SplitAim,
+    pub kind: SplitCheckKind,
 }
 
 impl SplitJob {
@@ -102,11 +102,11 @@ impl SplitJob {
         &self,
         engine: &dyn Engine,
         limits: &SplitLimits,
-        form: KeyForm,
+        encoding: KeyEncoding,
     ) -> Result<SplitCheck> {
-        match self.aim {
-            SplitAim::Limits => check(engine, &self.range, limits, form),
-            SplitAim::Half => halve(engine, &self.range, form),
+        match self.kind {
+            SplitCheckKind::Limits => check(engine, &self.range, limits, encoding),
+            SplitCheckKind::Half => halve(engine, &self.range, encoding),
         }
     }
 }
@@ -119,14 +119,14 @@ pub fn check(
     engine: &dyn Engine,
     range: &KeyRange,
     limits: &SplitLimits,
-    form: KeyForm,
+    encoding: KeyEncoding,
 ) -> Result<SplitCheck> {
     let mut cursor = Cursor::new(&*engine.snapshot()?, range)?;
-    let mut cutter = Cutter::new(range, limits, form);
-    let (mut was_asked, mut next_moment) = (false, MOMENT_BYTES);
+    let mut finder = SplitKeyFinder::new(range, limits, encoding);
+    let (mut has_estimated, mut next_snapshot_at) = (false, BYTES_PER_SNAPSHOT);
     while let Some((key, bytes)) = cursor.pair() {
-        if next_moment <= cutter.size && unit(key, form) != cutter.last {
-            next_moment = cutter.size + MOMENT_BYTES;
+        if next_snapshot_at <= finder.size && split_boundary(key, encoding) != finder.last {
+            next_snapshot_at = finder.size + BYTES_PER_SNAPSHOT;
             let rest = KeyRange::new(Bytes::copy_from_slice(key), range.end.clone());
             // A cursor holds one block of every SST in memory, so drop the old one before opening
             // the next.
@@ -134,99 +134,116 @@ pub fn check(
             cursor = Cursor::new(&*engine.snapshot()?, &rest)?;
             continue;
         }
-        cutter.add(key, bytes);
+        finder.add(key, bytes);
         cursor.next()?;
-        if !was_asked && LOOK_BYTES <= cutter.size {
-            was_asked = true;
+        if !has_estimated && ESTIMATE_AFTER_BYTES <= finder.size {
+            has_estimated = true;
             let mut size = 0;
             for cf in Cf::ALL {
-                size += engine.approximate_size(Family::from(cf), range)?;
+                size += engine.approximate_size(ColumnFamily::from(cf), range)?;
             }
-            let size = size.max(cutter.size);
+            let size = size.max(finder.size);
             let keys =
-                (u128::from(cutter.keys) * u128::from(size) / u128::from(cutter.size)) as u64;
+                (u128::from(finder.keys) * u128::from(size) / u128::from(finder.size)) as u64;
             // The engine contract allows an estimate to be off by a third.
             if size < limits.max_bytes / 3 * 2 && keys < limits.max_keys / 3 * 2 {
                 return Ok(SplitCheck { size, keys, split_keys: Vec::new() });
             }
         }
     }
-    Ok(cutter.finish())
+    Ok(finder.finish())
 }
 
 /// Finds a key that splits `range` in half, if there is one. Does not measure the size.
 ///
 /// # Errors
 /// Returns an error if the engine fails.
-pub fn halve(engine: &dyn Engine, range: &KeyRange, form: KeyForm) -> Result<SplitCheck> {
+pub fn halve(engine: &dyn Engine, range: &KeyRange, encoding: KeyEncoding) -> Result<SplitCheck> {
     // Use the middle key of the column family that holds the most data in the range.
-    let mut largest = (0, Family::Default);
+    let mut largest = (0, ColumnFamily::Default);
     for cf in [Cf::Default, Cf::Write] {
-        let size = engine.approximate_size(Family::from(cf), range)?;
-        largest = largest.max((size, Family::from(cf)));
+        let size = engine.approximate_size(ColumnFamily::from(cf), range)?;
+        largest = largest.max((size, ColumnFamily::from(cf)));
     }
     let snapshot = engine.snapshot()?;
     let cursor = Cursor::new(&*snapshot, range)?;
     let Some((first, _)) = cursor.pair() else { return Ok(SplitCheck::default()) };
-    let first = unit(first, form);
+    let first = split_boundary(first, encoding);
     let middle = engine.middle_key(largest.1, range)?;
-    let cut = middle.map(|middle| Bytes::copy_from_slice(unit(&middle, form)));
-    let split_keys =
-        cut.filter(|cut| first < &cut[..] && range.contains(cut)).into_iter().collect();
+    let split_key = middle.map(|middle| Bytes::copy_from_slice(split_boundary(&middle, encoding)));
+    let split_keys = split_key
+        .filter(|split_key| first < &split_key[..] && range.contains(split_key))
+        .into_iter()
+        .collect();
     Ok(SplitCheck { split_keys, ..SplitCheck::default() })
 }
 
 /// Returns the prefix of a stored key that can serve as a split key, which excludes any timestamp
 /// suffix.
-fn unit(stored: &[u8], form: KeyForm) -> &[u8] {
-    match form {
-        KeyForm::Raw => stored,
-        KeyForm::Encoded => &stored[..key::encoded_prefix_len(stored).unwrap_or(stored.len())],
+fn split_boundary(stored: &[u8], encoding: KeyEncoding) -> &[u8] {
+    match encoding {
+        KeyEncoding::Raw => stored,
+        KeyEncoding::Encoded => &stored[..key::encoded_prefix_len(stored).unwrap_or(stored.len())],
     }
 }
 
 /// Picks split keys during a scan of a region's pairs.
-struct Cutter<'a> {
+struct SplitKeyFinder<'a> {
     range: &'a KeyRange,
     limits: &'a SplitLimits,
-    form: KeyForm,
+    encoding: KeyEncoding,
     /// The previous pair's key, without its timestamp suffix.
     last: Vec<u8>,
     size: u64,
     keys: u64,
     /// The bytes and keys since the last split key.
-    piece: (u64, u64),
+    current: (u64, u64),
     /// The bytes and keys of the segment that ends at the last split key.
-    before: (u64, u64),
-    cuts: Vec<Bytes>,
+    previous: (u64, u64),
+    candidates: Vec<Bytes>,
 }
 
-impl<'a> Cutter<'a> {
-    fn new(range: &'a KeyRange, limits: &'a SplitLimits, form: KeyForm) -> Cutter<'a> {
-        let (last, cuts) = (Vec::new(), Vec::new());
-        let (piece, before) = ((0, 0), (0, 0));
-        Cutter { range, limits, form, last, size: 0, keys: 0, piece, before, cuts }
+impl<'a> SplitKeyFinder<'a> {
+    fn new(
+        range: &'a KeyRange,
+        limits: &'a SplitLimits,
+        encoding: KeyEncoding,
+    ) -> SplitKeyFinder<'a> {
+        let (last, candidates) = (Vec::new(), Vec::new());
+        let (current, previous) = ((0, 0), (0, 0));
+        SplitKeyFinder {
+            range,
+            limits,
+            encoding,
+            last,
+            size: 0,
+            keys: 0,
+            current,
+            previous,
+            candidates,
+        }
     }
 
     fn add(&mut self, stored: &[u8], bytes: u64) {
-        let key = unit(stored, self.form);
+        let key = split_boundary(stored, self.encoding);
         let is_new = key != self.last;
         self.size += bytes;
-        self.piece.0 += bytes;
+        self.current.0 += bytes;
         if !is_new {
             return;
         }
-        let is_first = self.piece.1 == 0;
+        let is_first = self.current.1 == 0;
         self.keys += 1;
-        self.piece.1 += 1;
+        self.current.1 += 1;
         self.last.clear();
         self.last.extend_from_slice(key);
         let SplitLimits { split_bytes, split_keys, .. } = *self.limits;
-        let is_full = split_bytes < self.piece.0 || split_keys < self.piece.1;
-        if is_full && !is_first && self.range.start < key && self.cuts.len() < SPLIT_KEYS_MAX {
-            self.cuts.push(Bytes::copy_from_slice(key));
-            self.before = (self.piece.0 - bytes, self.piece.1 - 1);
-            self.piece = (bytes, 1);
+        let is_full = split_bytes < self.current.0 || split_keys < self.current.1;
+        if is_full && !is_first && self.range.start < key && self.candidates.len() < SPLIT_KEYS_MAX
+        {
+            self.candidates.push(Bytes::copy_from_slice(key));
+            self.previous = (self.current.0 - bytes, self.current.1 - 1);
+            self.current = (bytes, 1);
         }
     }
 
@@ -234,14 +251,14 @@ impl<'a> Cutter<'a> {
         let SplitLimits { max_bytes, max_keys, .. } = *self.limits;
         let is_large = |size, keys| max_bytes <= size || max_keys <= keys;
         // Drop the last split key if the final two segments fit in one region.
-        let (piece, before) = (self.piece, self.before);
-        if !is_large(piece.0 + before.0, piece.1 + before.1) {
-            self.cuts.pop();
+        let (current, previous) = (self.current, self.previous);
+        if !is_large(current.0 + previous.0, current.1 + previous.1) {
+            self.candidates.pop();
         }
         if !is_large(self.size, self.keys) {
-            self.cuts.clear();
+            self.candidates.clear();
         }
-        SplitCheck { size: self.size, keys: self.keys, split_keys: self.cuts }
+        SplitCheck { size: self.size, keys: self.keys, split_keys: self.candidates }
     }
 }
 
@@ -255,7 +272,7 @@ impl Cursor {
     fn new(snapshot: &dyn Snapshot, range: &KeyRange) -> Result<Cursor> {
         let mut iters = Vec::new();
         for cf in Cf::ALL {
-            let mut iter = snapshot.scan(Family::from(cf), range)?;
+            let mut iter = snapshot.scan(ColumnFamily::from(cf), range)?;
             if iter.seek_to_first()? {
                 iters.push(iter);
             }

@@ -1,14 +1,14 @@
-//! Persistent region metadata, stored in the [`Family::Meta`] column family.
+//! Persistent region metadata, stored in the [`ColumnFamily::Meta`] column family.
 //!
 //! Keys are `region id u64 | kind u8`. Region ID 0 is reserved for store-wide records, which
-//! `storage` manages. Values are `types::codec` records (length, CRC32C, version). docs/formats.md
-//! specifies the format.
+//! `storage` manages. Values are `types::codec` records (length, CRC32C, version).
+//! docs/internals/formats.md specifies the format.
 //!
 //! A region's state and apply state are written in the same batch as the data that they describe,
 //! so they are always consistent with it. The Raft log (`raft_log`) is stored separately and has
 //! its own base index. On startup, the entries after the applied index are replayed.
 
-use engine::{Family, Snapshot, WriteBatch};
+use engine::{ColumnFamily, Snapshot, WriteBatch};
 use raft::ConfState;
 use types::{
     Bytes, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, TimeStamp,
@@ -57,9 +57,10 @@ pub struct RegionState {
 impl RegionState {
     /// Returns whether this is a tombstone for `peer` or for a newer peer on `store`. If so, `peer`
     /// must never be recreated.
-    pub fn buries(&self, peer: PeerId, store: StoreId) -> bool {
-        let buried = self.region.peer_on(store);
-        self.state == PeerState::Tombstone && buried.is_some_and(|buried| peer <= buried.id)
+    pub fn is_tombstone_for(&self, peer: PeerId, store: StoreId) -> bool {
+        let destroyed = self.region.peer_on(store);
+        self.state == PeerState::Tombstone
+            && destroyed.is_some_and(|destroyed| peer <= destroyed.id)
     }
 }
 
@@ -80,23 +81,23 @@ impl ApplyState {
 /// Writes a region's state to `batch`.
 pub fn put_region_state(batch: &mut WriteBatch, state: &RegionState) {
     let meta_key = meta_key(state.region.id, REGION_STATE);
-    batch.put(Family::Meta, meta_key, encode_region_state(state));
+    batch.put(ColumnFamily::Meta, meta_key, encode_region_state(state));
 }
 
 /// Deletes a region's state in `batch`.
 pub fn delete_region_state(batch: &mut WriteBatch, region: RegionId) {
-    batch.delete(Family::Meta, meta_key(region, REGION_STATE));
+    batch.delete(ColumnFamily::Meta, meta_key(region, REGION_STATE));
 }
 
 /// Writes a region's apply state to `batch`.
 pub fn put_apply_state(batch: &mut WriteBatch, region: RegionId, state: ApplyState) {
     let payload = Writer::new().u64(state.index).u64(state.term).finish();
-    batch.put(Family::Meta, meta_key(region, APPLY_STATE), record(&payload));
+    batch.put(ColumnFamily::Meta, meta_key(region, APPLY_STATE), record(&payload));
 }
 
 /// Deletes a region's apply state in `batch`, which marks the region's data as removed.
 pub fn delete_apply_state(batch: &mut WriteBatch, region: RegionId) {
-    batch.delete(Family::Meta, meta_key(region, APPLY_STATE));
+    batch.delete(ColumnFamily::Meta, meta_key(region, APPLY_STATE));
 }
 
 /// Reads a region's state. Returns `None` if the store has no record of the region.
@@ -123,12 +124,12 @@ pub fn apply_state(
 /// versions.
 pub fn put_safe_point(batch: &mut WriteBatch, region: RegionId, safe_point: TimeStamp) {
     let payload = Writer::new().u64(safe_point.0).finish();
-    batch.put(Family::Meta, meta_key(region, SAFE_POINT), record(&payload));
+    batch.put(ColumnFamily::Meta, meta_key(region, SAFE_POINT), record(&payload));
 }
 
 /// Deletes a region's GC safe point in `batch`.
 pub fn delete_safe_point(batch: &mut WriteBatch, region: RegionId) {
-    batch.delete(Family::Meta, meta_key(region, SAFE_POINT));
+    batch.delete(ColumnFamily::Meta, meta_key(region, SAFE_POINT));
 }
 
 /// Reads a region's GC safe point. Returns zero if GC has not removed any versions.
@@ -140,12 +141,13 @@ pub fn safe_point(snapshot: &dyn Snapshot, region: RegionId) -> Result<TimeStamp
 /// Returns the highest GC safe point of all regions.
 pub fn newest_safe_point(snapshot: &dyn Snapshot) -> Result<TimeStamp, engine::Error> {
     let mut newest = TimeStamp::ZERO;
-    let mut iter = snapshot.iter(Family::Meta, &KeyRange::new(meta_key(RegionId(1), 0), ""))?;
+    let mut iter =
+        snapshot.iter(ColumnFamily::Meta, &KeyRange::new(meta_key(RegionId(1), 0), ""))?;
     let mut valid = iter.seek_to_first()?;
     while valid {
         if let Some((_, SAFE_POINT)) = split_meta_key(iter.key()) {
             let found =
-                decode_safe_point(iter.value()).map_err(|error| damaged(iter.key(), error))?;
+                decode_safe_point(iter.value()).map_err(|error| corrupt(iter.key(), error))?;
             newest = newest.max(found);
         }
         valid = iter.next()?;
@@ -162,12 +164,13 @@ fn decode_safe_point(bytes: &[u8]) -> Result<TimeStamp, DecodeError> {
 /// Returns the states of all regions, including tombstones, ordered by region ID.
 pub fn region_states(snapshot: &dyn Snapshot) -> Result<Vec<RegionState>, engine::Error> {
     let mut states = Vec::new();
-    let mut iter = snapshot.iter(Family::Meta, &KeyRange::new(meta_key(RegionId(1), 0), ""))?;
+    let mut iter =
+        snapshot.iter(ColumnFamily::Meta, &KeyRange::new(meta_key(RegionId(1), 0), ""))?;
     let mut valid = iter.seek_to_first()?;
     while valid {
         if let Some((_, REGION_STATE)) = split_meta_key(iter.key()) {
             states.push(
-                decode_region_state(iter.value()).map_err(|error| damaged(iter.key(), error))?,
+                decode_region_state(iter.value()).map_err(|error| corrupt(iter.key(), error))?,
             );
         }
         valid = iter.next()?;
@@ -175,7 +178,7 @@ pub fn region_states(snapshot: &dyn Snapshot) -> Result<Vec<RegionState>, engine
     Ok(states)
 }
 
-/// Returns the key of a record in [`Family::Meta`].
+/// Returns the key of a record in [`ColumnFamily::Meta`].
 pub fn meta_key(region: RegionId, kind: u8) -> Bytes {
     Writer::new().u64(region.0).u8(kind).finish().into()
 }
@@ -206,11 +209,11 @@ pub fn read<T>(
     meta_key: &[u8],
     decode: impl FnOnce(&[u8]) -> Result<T, DecodeError>,
 ) -> Result<Option<T>, engine::Error> {
-    let Some(value) = snapshot.get(Family::Meta, meta_key)? else { return Ok(None) };
-    decode(&value).map(Some).map_err(|error| damaged(meta_key, error))
+    let Some(value) = snapshot.get(ColumnFamily::Meta, meta_key)? else { return Ok(None) };
+    decode(&value).map(Some).map_err(|error| corrupt(meta_key, error))
 }
 
-fn damaged(meta_key: &[u8], error: DecodeError) -> engine::Error {
+fn corrupt(meta_key: &[u8], error: DecodeError) -> engine::Error {
     let detail = format!("key {}: {error}", key::display(meta_key));
     engine::Error::unreadable("store metadata", detail, &error)
 }
@@ -343,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn records_have_their_golden_bytes() {
+    fn records_match_golden_bytes() {
         assert_eq!(&meta_key(RegionId(0x0102), REGION_STATE)[..], [0, 0, 0, 0, 0, 0, 1, 2, 1]);
         assert_eq!(&meta_key(RegionId(0x0102), APPLY_STATE)[..], [0, 0, 0, 0, 0, 0, 1, 2, 2]);
         assert_eq!(&meta_key(RegionId(0x0102), SAFE_POINT)[..], [0, 0, 0, 0, 0, 0, 1, 2, 3]);
@@ -359,21 +362,21 @@ mod tests {
     }
 
     #[test]
-    fn records_come_back_and_damage_is_noticed() {
+    fn records_round_trip_and_detect_corruption() {
         for state in [PeerState::Normal, PeerState::Tombstone] {
             let state = RegionState { state, region: region() };
             let bytes = encode_region_state(&state);
             assert_eq!(decode_region_state(&bytes), Ok(state));
             for bit in 0..bytes.len() * 8 {
-                let mut damaged = bytes.clone();
-                damaged[bit / 8] ^= 1 << (bit % 8);
-                assert!(decode_region_state(&damaged).is_err(), "bit {bit}");
+                let mut corrupted = bytes.clone();
+                corrupted[bit / 8] ^= 1 << (bit % 8);
+                assert!(decode_region_state(&corrupted).is_err(), "bit {bit}");
             }
         }
     }
 
     #[test]
-    fn roles_and_members_say_the_same() {
+    fn peer_roles_round_trip_through_conf_state() {
         let roles =
             [PeerRole::Voter, PeerRole::Learner, PeerRole::IncomingVoter, PeerRole::DemotingVoter];
         let mut region = region();

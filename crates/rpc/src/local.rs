@@ -38,7 +38,7 @@ pub struct LocalScheduler {
     /// Returns the addresses of all scheduler members.
     pub addresses: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     /// The gRPC client that stores fall back to while a remote member is the leader.
-    pub others: OnceLock<Arc<client::scheduler::Scheduler>>,
+    pub remote: OnceLock<Arc<client::scheduler::Scheduler>>,
 }
 
 impl fmt::Debug for LocalScheduler {

@@ -1,5 +1,5 @@
 //! The table of RPCs and the role that each requires. It drives authorization, and the table in
-//! SECURITY.md is generated from it.
+//! docs/reference/authorization.md is generated from it.
 //!
 //! A reader that encounters the lock of a finished transaction must resolve it, so the `read` role
 //! may resolve locks. The store verifies the transaction status that such a caller claims
@@ -22,8 +22,9 @@ pub(crate) const HTTP: &str = "HTTP";
 /// ROLE METHOD [as "WIRE NAME"]: HANDLER(REQUEST) -> RESPONSE [, batch COMMAND];
 /// ```
 ///
-/// `METHOD` is the label in metrics, and the name on the wire unless the row gives another. `HANDLER` is a method of the store's
-/// `KvService`. `COMMAND` is the RPC's variant in BatchCommands.
+/// `METHOD` is the label in metrics, and the name on the wire unless the row gives another.
+/// `HANDLER` is a method of the store's `KvService`. `COMMAND` is the RPC's variant in
+/// BatchCommands.
 #[macro_export]
 macro_rules! kv_methods {
     ($callback:ident) => {
@@ -114,21 +115,23 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     (
         "pdpb.PD",
         Read,
-        "GetMembers GetClusterInfo IsBootstrapped GetClusterConfig IsSnapshotRecovering Tso GetMinTS GetStore GetAllStores \
-         GetRegion GetPrevRegion GetRegionByID QueryRegion ScanRegions BatchScanRegions GetOperator GetGCSafePoint GetGCState \
+        "GetMembers GetClusterInfo IsBootstrapped GetClusterConfig IsSnapshotRecovering Tso \
+         GetMinTS GetStore GetAllStores GetRegion GetPrevRegion GetRegionByID QueryRegion \
+         ScanRegions BatchScanRegions GetOperator GetGCSafePoint GetGCState \
          GetAllKeyspacesGCStates",
     ),
     (
         "pdpb.PD",
         Write,
-        "SplitRegions SplitAndScatterRegions ScatterRegion UpdateServiceGCSafePoint SetGCBarrier DeleteGCBarrier",
+        "SplitRegions SplitAndScatterRegions ScatterRegion UpdateServiceGCSafePoint SetGCBarrier \
+         DeleteGCBarrier",
     ),
     ("pdpb.PD", Admin, "PutClusterConfig UpdateGCSafePoint AdvanceTxnSafePoint AdvanceGCSafePoint"),
     (
         "pdpb.PD",
         Peer,
-        "Bootstrap AllocID SyncMaxTS PutStore StoreHeartbeat ReportMinResolvedTS RegionHeartbeat AskSplit ReportSplit \
-         AskBatchSplit ReportBatchSplit",
+        "Bootstrap AllocID SyncMaxTS PutStore StoreHeartbeat ReportMinResolvedTS RegionHeartbeat \
+         AskSplit ReportSplit AskBatchSplit ReportBatchSplit",
     ),
     ("keyspacepb.Keyspace", Read, "LoadKeyspace LoadKeyspaceByID GetAllKeyspaces"),
     ("keyspacepb.Keyspace", Admin, "UpdateKeyspaceState"),
@@ -169,7 +172,7 @@ fn methods() -> impl Iterator<Item = ((&'static str, &'static str), Role)> {
 }
 
 /// Returns the role that a method requires, or `None` if the method is unknown.
-pub(crate) fn needed(service: &str, method: &str) -> Option<Role> {
+pub(crate) fn required_role(service: &str, method: &str) -> Option<Role> {
     static ALL: LazyLock<HashMap<(&str, &str), Role>> = LazyLock::new(|| methods().collect());
     let all: &HashMap<(&str, &str), Role> = &ALL;
     all.get(&(service, method)).copied()
@@ -198,12 +201,12 @@ mod tests {
     }
 
     #[test]
-    fn every_method_that_is_served_needs_a_role() {
+    fn every_served_method_has_a_role() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let unused = fs::read_to_string(root.join("crates/proto/build/unused.rs")).unwrap();
         let mut served = BTreeSet::new();
-        for folder in fs::read_dir(root.join("proto")).unwrap() {
-            for file in fs::read_dir(folder.unwrap().path()).unwrap() {
+        for dir in fs::read_dir(root.join("proto")).unwrap() {
+            for file in fs::read_dir(dir.unwrap().path()).unwrap() {
                 served.extend(methods_in(&fs::read_to_string(file.unwrap().path()).unwrap()));
             }
         }
@@ -221,11 +224,11 @@ mod tests {
         let others = ALIASES.iter().map(|(alias, _)| *alias).chain([HTTP]);
         let others = BTreeSet::from_iter(others);
         let is_own = |path: &&String| !others.contains(path.split('/').next().unwrap());
-        let gone: Vec<&String> = known.difference(&served).filter(is_own).collect();
-        assert!(gone.is_empty(), "methods listed but not served: {gone:?}");
+        let unserved: Vec<&String> = known.difference(&served).filter(is_own).collect();
+        assert!(unserved.is_empty(), "methods listed but not served: {unserved:?}");
     }
 
-    /// Renders the rows of the role table in SECURITY.md.
+    /// Renders the rows of the role table in docs/reference/authorization.md.
     fn rows() -> String {
         let mut groups: Vec<((&str, Role), Vec<&str>)> = Vec::new();
         for &(service, role, methods) in KV_METHODS.iter().chain(OTHER_METHODS) {
@@ -242,8 +245,9 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_has_the_same_table() {
-        let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/SECURITY.md");
+    fn security_doc_matches_role_table() {
+        let manual =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/authorization.md");
         let text = fs::read_to_string(&manual).unwrap();
         let (begin, end) = ("| service | role | methods |\n|---|---|---|\n", "\n\n");
         let at = text.find(begin).expect("SECURITY.md should contain the role table") + begin.len();
@@ -253,7 +257,8 @@ mod tests {
                 .unwrap();
             return;
         }
-        let wanted = "role table is out of date: rerun this test with UPDATE_DOCS=1 and review the diff";
-        assert_eq!(&text[at..at + length], rows(), "{wanted}");
+        let hint =
+            "role table is out of date: rerun this test with UPDATE_DOCS=1 and review the diff";
+        assert_eq!(&text[at..at + length], rows(), "{hint}");
     }
 }

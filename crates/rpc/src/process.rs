@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use types::Code;
 
 use crate::{
-    admission::{large_requests::Aside, memory_quota::MemoryQuota},
+    admission::{large_requests::LargeRequestPool, memory_quota::MemoryQuota},
     net::{
         acceptor::{Acceptor, Access},
         listen::Phase,
@@ -33,11 +33,11 @@ pub struct Process {
     /// The first fatal error, if one has occurred.
     pub stopped: watch::Sender<Option<StopCause>>,
     /// The thread pool for connections that carry large requests.
-    pub aside: Aside,
+    pub large_request_pool: LargeRequestPool,
     /// The memory quota for responses. All stores in the process share it, because a per-store
     /// share could be too small for responses that a single store with the same total memory can
     /// serve.
-    pub answers: MemoryQuota,
+    pub response_quota: MemoryQuota,
     /// Whether the `storage.api` value was set explicitly or is only a default.
     pub api_source: ApiModeSource,
 }
@@ -51,8 +51,8 @@ impl Process {
             access,
             phase: watch::Sender::new(Phase::Running),
             stopped: watch::Sender::new(None),
-            aside: Aside::default(),
-            answers: MemoryQuota::new(0),
+            large_request_pool: LargeRequestPool::default(),
+            response_quota: MemoryQuota::new(0),
             api_source: ApiModeSource::Setting,
         }
     }
@@ -64,7 +64,7 @@ impl Process {
 
     /// Returns an acceptor for connections to this process's ports.
     pub fn acceptor(&self) -> Acceptor {
-        Acceptor::new(self.access.clone(), self.phase(), self.aside.clone())
+        Acceptor::new(self.access.clone(), self.phase(), self.large_request_pool.clone())
     }
 
     /// Reports a fatal error, which stops the process. Only the first cause is recorded.
@@ -83,8 +83,9 @@ pub async fn blocking<T: Send + 'static, E: Into<StartError> + Send + 'static>(
 ) -> Result<T, StartError> {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result.map_err(Into::into),
-        Err(error) => {
-            Err(StartError::new(Code::Bug, format!("startup task panicked or was cancelled: {error}")))
-        }
+        Err(error) => Err(StartError::new(
+            Code::Bug,
+            format!("startup task panicked or was cancelled: {error}"),
+        )),
     }
 }

@@ -112,7 +112,9 @@ pub trait File: fmt::Debug + Send + Sync {
 }
 
 /// A guard that holds a file lock until it is dropped.
-pub struct FileLock(#[expect(dead_code, reason = "the guard is only held until drop")] Box<dyn Send + Sync>);
+pub struct FileLock(
+    #[expect(dead_code, reason = "the guard is only held until drop")] Box<dyn Send + Sync>,
+);
 
 impl FileLock {
     /// Wraps a `guard` that releases the lock when it is dropped.

@@ -1,14 +1,14 @@
 //! Abstractions over the operating system: time, random numbers, files and threads.
 //!
-//! Cores (see docs/ARCHITECTURE.md) use none of these and take time and randomness as inputs.
-//! Shells are generic over [`Clock`] and [`Fs`], so tests and the simulator can run the same code
-//! in a simulated environment. [`real`] has the OS implementations. [`sim`] has a manually driven
-//! clock and a file system that loses unsynced data in a crash.
+//! Cores (see docs/internals/architecture.md) use none of these and take time and randomness as
+//! inputs. Shells are generic over [`Clock`] and [`Fs`], so tests and the simulator can run the
+//! same code in a simulated environment. [`real`] has the OS implementations. [`sim`] has a
+//! manually driven clock and a file system that loses unsynced data in a crash.
 
-pub mod aside;
-pub mod bell;
 pub mod clock;
 pub mod fs;
+pub mod notify;
+pub mod offload;
 pub mod pool;
 pub mod real;
 pub mod rng;
@@ -17,8 +17,8 @@ pub mod task;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-pub use bell::Bell;
 pub use clock::Clock;
 pub use fs::{File, Fs};
+pub use notify::Notifier;
 pub use pool::Pool;
 pub use rng::Rng;

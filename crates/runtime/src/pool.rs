@@ -30,11 +30,11 @@ pub enum Outcome {
     /// The job has finished.
     Done,
     /// The job was told to stop and must be restarted later.
-    Again,
+    Requeue,
 }
 
 /// A job for the pool. It must call [`Permit::may_continue`] periodically.
-type Work = Box<dyn FnMut(&Arc<Turn>) -> Outcome + Send>;
+type Job = Box<dyn FnMut(&Arc<Permit>) -> Outcome + Send>;
 
 /// A handle to a thread pool. Clones share the pool. Dropping the last handle stops it without
 /// waiting for running jobs.
@@ -61,18 +61,18 @@ struct Shared {
 #[derive(Default)]
 struct State {
     /// Jobs that have not started yet.
-    new: VecDeque<Waiting>,
+    new: VecDeque<QueuedJob>,
     /// Long jobs that were requeued.
-    long: VecDeque<Waiting>,
+    long: VecDeque<QueuedJob>,
     /// The number of running jobs. `running_long` counts the long ones among them.
     running: usize,
     running_long: usize,
     statistics: Statistics,
 }
 
-struct Waiting {
+struct QueuedJob {
     since: Duration,
-    work: Work,
+    work: Job,
 }
 
 /// A pool's current load and cumulative counters.
@@ -85,9 +85,9 @@ pub struct Statistics {
     /// The number of queued jobs.
     pub waiting: usize,
     /// The number of jobs rejected because the queue was full or the pool had stopped.
-    pub refused: u64,
+    pub rejected: u64,
     /// The number of times that a long job was requeued.
-    pub put_back: u64,
+    pub requeued: u64,
     /// The time that new jobs waited for a thread, in microseconds.
     pub waited: Histogram<27>,
 }
@@ -117,7 +117,7 @@ impl Pool {
         for number in 0..threads {
             let shared = Arc::clone(&pool.0.shared);
             let thread = task::spawn(&format!("{name}-{number}"), move || {
-                task::give_way();
+                task::lower_priority();
                 shared.work();
             })?;
             pool.0.threads().push(thread);
@@ -133,16 +133,16 @@ impl Pool {
     /// Returns [`Full`] if the queue is full or the pool has stopped.
     pub fn run(
         &self,
-        work: impl FnMut(&Arc<Turn>) -> Outcome + Send + 'static,
+        work: impl FnMut(&Arc<Permit>) -> Outcome + Send + 'static,
     ) -> Result<(), Full> {
         let shared = &*self.0.shared;
         let since = shared.clock.monotonic();
         let mut state = shared.state();
         if shared.is_stopped() || shared.waiting_max <= state.new.len() {
-            state.statistics.refused += 1;
+            state.statistics.rejected += 1;
             return Err(Full);
         }
-        state.new.push_back(Waiting { since, work: Box::new(work) });
+        state.new.push_back(QueuedJob { since, work: Box::new(work) });
         drop(state);
         shared.wake.notify_one();
         Ok(())
@@ -219,19 +219,19 @@ impl Shared {
     /// Runs a worker thread until the pool stops.
     fn work(self: &Arc<Shared>) {
         while let Some((mut waiting, is_long)) = self.next() {
-            let turn = Arc::new(Turn {
+            let permit = Arc::new(Permit {
                 shared: Arc::clone(self),
-                began: self.clock.monotonic(),
+                started: self.clock.monotonic(),
                 is_long: AtomicBool::new(is_long),
             });
-            let outcome = catch_unwind(AssertUnwindSafe(|| (waiting.work)(&turn)));
+            let outcome = catch_unwind(AssertUnwindSafe(|| (waiting.work)(&permit)));
             let mut state = self.state();
             state.running -= 1;
-            if turn.is_long() {
+            if permit.is_long() {
                 state.running_long -= 1;
             }
-            if matches!(outcome, Ok(Outcome::Again)) && !self.is_stopped() {
-                state.statistics.put_back += 1;
+            if matches!(outcome, Ok(Outcome::Requeue)) && !self.is_stopped() {
+                state.statistics.requeued += 1;
                 state.long.push_back(waiting);
                 continue;
             }
@@ -243,7 +243,7 @@ impl Shared {
 
     /// Blocks until a job can run, and returns it along with whether it is a long job. Returns
     /// `None` if the pool has stopped.
-    fn next(&self) -> Option<(Waiting, bool)> {
+    fn next(&self) -> Option<(QueuedJob, bool)> {
         let mut state = self.state();
         loop {
             if self.is_stopped() {
@@ -265,7 +265,7 @@ impl Shared {
 
 impl State {
     /// Dequeues the runnable job that has waited longest, and returns whether it is a long job.
-    fn take(&mut self, long_max: usize) -> Option<(Waiting, bool)> {
+    fn take(&mut self, long_max: usize) -> Option<(QueuedJob, bool)> {
         let new = self.new.front().map(|waiting| waiting.since);
         let long = self.long.front().map(|waiting| waiting.since);
         match (new, long.filter(|_| self.running_long < long_max)) {
@@ -277,30 +277,30 @@ impl State {
 }
 
 /// A running job's permission to use a pool thread.
-pub struct Turn {
+pub struct Permit {
     shared: Arc<Shared>,
-    began: Duration,
+    started: Duration,
     is_long: AtomicBool,
 }
 
-impl Turn {
+impl Permit {
     /// Returns true if the job may keep running. Each call reads the clock, until the job has been
     /// admitted as a long job.
-    pub fn goes_on(&self) -> bool {
+    pub fn may_continue(&self) -> bool {
         let shared = &*self.shared;
         if shared.is_stopped() {
             return false;
         }
-        if self.is_long() || shared.clock.monotonic().saturating_sub(self.began) < SLICE {
+        if self.is_long() || shared.clock.monotonic().saturating_sub(self.started) < SLICE {
             return true;
         }
         let mut state = shared.state();
-        let has_place = state.running_long < shared.long_max;
-        if has_place {
+        let has_slot = state.running_long < shared.long_max;
+        if has_slot {
             state.running_long += 1;
             self.is_long.store(true, Ordering::Relaxed);
         }
-        has_place
+        has_slot
     }
 
     fn is_long(&self) -> bool {
@@ -308,7 +308,7 @@ impl Turn {
     }
 }
 
-impl fmt::Debug for Turn {
+impl fmt::Debug for Permit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Turn").field("is_long", &self.is_long()).finish_non_exhaustive()
     }
@@ -324,108 +324,112 @@ mod tests {
     /// Returns a job that the test controls, with its two channels. The job sends `name` when it
     /// starts. For each step that the test sends, it calls `may_continue` and sends back the
     /// result. It finishes when the step channel is closed.
-    fn obedient(
-        began: Sender<&'static str>,
+    fn controlled_job(
+        started: Sender<&'static str>,
         name: &'static str,
-    ) -> (Sender<()>, Receiver<bool>, impl FnMut(&Arc<Turn>) -> Outcome + Send + 'static) {
-        let ((order, orders), (answer, answers)) = (channel(), channel());
-        let work = move |turn: &Arc<Turn>| {
-            began.send(name).unwrap();
-            while orders.recv().is_ok() {
-                let goes_on = turn.goes_on();
-                answer.send(goes_on).unwrap();
-                if !goes_on {
-                    return Outcome::Again;
+    ) -> (Sender<()>, Receiver<bool>, impl FnMut(&Arc<Permit>) -> Outcome + Send + 'static) {
+        let ((step, steps), (result, results)) = (channel(), channel());
+        let work = move |permit: &Arc<Permit>| {
+            started.send(name).unwrap();
+            while steps.recv().is_ok() {
+                let may_continue = permit.may_continue();
+                result.send(may_continue).unwrap();
+                if !may_continue {
+                    return Outcome::Requeue;
                 }
             }
             Outcome::Done
         };
-        (order, answers, work)
+        (step, results, work)
     }
 
     #[test]
-    fn short_work_does_not_wait_for_long_work() {
+    fn short_jobs_do_not_wait_for_long_jobs() {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let pool = Pool::start("pool", 2, 100, clock.clone()).unwrap();
-        let (began, begins) = channel();
-        let (order_one, answer_one, one) = obedient(began.clone(), "one");
-        let (order_other, answer_other, other) = obedient(began.clone(), "other");
+        let (started, starts) = channel();
+        let (step_one, result_one, one) = controlled_job(started.clone(), "one");
+        let (step_other, result_other, other) = controlled_job(started.clone(), "other");
         pool.run(one).unwrap();
-        assert_eq!(begins.recv(), Ok("one"));
+        assert_eq!(starts.recv(), Ok("one"));
         pool.run(other).unwrap();
-        assert_eq!(begins.recv(), Ok("other"));
-        let ask = |order: &Sender<()>, answer: &Receiver<bool>| {
-            order.send(()).unwrap();
-            answer.recv().unwrap()
+        assert_eq!(starts.recv(), Ok("other"));
+        let ask = |step: &Sender<()>, result: &Receiver<bool>| {
+            step.send(()).unwrap();
+            result.recv().unwrap()
         };
-        assert!(ask(&order_one, &answer_one) && ask(&order_other, &answer_other));
+        assert!(ask(&step_one, &result_one) && ask(&step_other, &result_other));
         clock.advance(SLICE);
         // With two threads, only one long job may run.
-        assert!(ask(&order_one, &answer_one) && !ask(&order_other, &answer_other));
+        assert!(ask(&step_one, &result_one) && !ask(&step_other, &result_other));
         for _ in 0..3 {
-            let began = began.clone();
-            let short = move |_: &Arc<Turn>| {
-                began.send("short").unwrap();
+            let started = started.clone();
+            let short = move |_: &Arc<Permit>| {
+                started.send("short").unwrap();
                 Outcome::Done
             };
             pool.run(short).unwrap();
-            assert_eq!(begins.recv(), Ok("short"));
+            assert_eq!(starts.recv(), Ok("short"));
         }
-        let Statistics { running, waiting, put_back, .. } = pool.statistics();
-        assert!((1..=2).contains(&running), "only the long job and the last short job may still be running");
-        assert_eq!((waiting, put_back), (1, 1));
-        drop(order_one);
-        assert_eq!(begins.recv(), Ok("other"), "the requeued job must restart once a slot is free");
+        let Statistics { running, waiting, requeued, .. } = pool.statistics();
+        assert!(
+            (1..=2).contains(&running),
+            "only the long job and the last short job may still be running"
+        );
+        assert_eq!((waiting, requeued), (1, 1));
+        drop(step_one);
+        assert_eq!(starts.recv(), Ok("other"), "the requeued job must restart once a slot is free");
         clock.advance(SLICE);
-        assert!(ask(&order_other, &answer_other));
-        drop(order_other);
+        assert!(ask(&step_other, &result_other));
+        drop(step_other);
         pool.stop();
     }
 
     #[test]
-    fn what_waits_is_bounded_and_ends_with_the_pool() {
+    fn queue_is_bounded_and_dropped_on_stop() {
         let pool = Pool::start("pool", 2, 1, Arc::new(SimClock::new(Duration::ZERO))).unwrap();
-        let (began, begins) = channel();
-        let at_work: Vec<_> = (0..2)
+        let (started, starts) = channel();
+        let running: Vec<_> = (0..2)
             .map(|_| {
-                let (order, answer, work) = obedient(began.clone(), "at work");
+                let (step, result, work) = controlled_job(started.clone(), "at work");
                 pool.run(work).unwrap();
-                begins.recv().unwrap();
-                (order, answer)
+                starts.recv().unwrap();
+                (step, result)
             })
             .collect();
-        let (_order, waiting_ends, waiting) = obedient(began.clone(), "never");
+        let (_order, waiting_ends, waiting) = controlled_job(started.clone(), "never");
         pool.run(waiting).unwrap();
-        assert_eq!(pool.run(|_: &Arc<Turn>| Outcome::Done), Err(Full));
-        assert_eq!((pool.statistics().waiting, pool.statistics().refused), (1, 1));
+        assert_eq!(pool.run(|_: &Arc<Permit>| Outcome::Done), Err(Full));
+        assert_eq!((pool.statistics().waiting, pool.statistics().rejected), (1, 1));
         let stopping = task::spawn("stopping", {
             let pool = pool.clone();
             move || pool.stop()
         });
         // Stopping the pool drops the queued job without running it.
         assert!(waiting_ends.recv().is_err());
-        for (order, answer) in &at_work {
-            order.send(()).unwrap();
-            assert_eq!(answer.recv(), Ok(false));
+        for (step, result) in &running {
+            step.send(()).unwrap();
+            assert_eq!(result.recv(), Ok(false));
         }
         stopping.unwrap().join().unwrap();
-        assert!(begins.try_recv().is_err());
-        assert_eq!(pool.run(|_: &Arc<Turn>| Outcome::Done), Err(Full));
+        assert!(starts.try_recv().is_err());
+        assert_eq!(pool.run(|_: &Arc<Permit>| Outcome::Done), Err(Full));
     }
 
     #[test]
-    fn a_panic_ends_its_own_work_and_no_thread() {
+    fn job_panic_does_not_kill_worker() {
         let pool = Pool::start("pool", 2, 9, Arc::new(SimClock::new(Duration::ZERO))).unwrap();
         let (done, ends) = channel::<()>();
         for _ in 0..4 {
             let held = done.clone();
-            let panics = move |_: &Arc<Turn>| -> Outcome {
+            let panics = move |_: &Arc<Permit>| -> Outcome {
                 let _held = &held;
                 panic!("a bug")
             };
             pool.run(panics).unwrap();
         }
-        let last = move |_: &Arc<Turn>| done.send(()).map_or(Outcome::Again, |()| Outcome::Done);
+        let last =
+            move |_: &Arc<Permit>| done.send(()).map_or(Outcome::Requeue, |()| Outcome::Done);
         pool.run(last).unwrap();
         assert_eq!(ends.recv(), Ok(()));
         assert!(ends.recv().is_err(), "all jobs should have been dropped");

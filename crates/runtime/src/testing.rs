@@ -35,7 +35,7 @@ const PAGE: usize = 4096;
 /// Overrides `fsync`, `fdatasync`, `write` and `pwrite64` in a test binary. Invoke it once, at the
 /// crate root.
 #[macro_export]
-macro_rules! answer_for_the_disk {
+macro_rules! intercept_disk_io {
     () => {
         #[unsafe(no_mangle)]
         extern "C" fn fsync(file: ::std::ffi::c_int) -> ::std::ffi::c_int {
@@ -87,9 +87,9 @@ struct Disk {
     root: PathBuf,
     files: HashMap<u64, Image>,
     /// The entries of each directory as of its last successful fsync, by inode.
-    folders: HashMap<u64, BTreeMap<OsString, Entry>>,
+    dirs: HashMap<u64, BTreeMap<OsString, Entry>>,
     /// The handles, as (descriptor, inode), that have yet to receive an earlier fsync error.
-    untold: HashSet<(RawFd, u64)>,
+    pending_errors: HashSet<(RawFd, u64)>,
     syncs: u64,
     failing: Option<u64>,
     failed: bool,
@@ -99,7 +99,7 @@ struct Disk {
 #[derive(Clone, Copy)]
 struct Entry {
     inode: u64,
-    is_folder: bool,
+    is_dir: bool,
 }
 
 /// The simulated on-disk state of a file.
@@ -125,8 +125,8 @@ impl FailingDisk {
         disks().push(Disk {
             root: root.clone(),
             files: HashMap::new(),
-            folders: HashMap::new(),
-            untold: HashSet::new(),
+            dirs: HashMap::new(),
+            pending_errors: HashSet::new(),
             syncs: 0,
             failing: None,
             failed: false,
@@ -160,7 +160,7 @@ impl FailingDisk {
         self.with(|disk| {
             disk.is_dead = false;
             disk.failing = None;
-            disk.untold.clear();
+            disk.pending_errors.clear();
         });
     }
 
@@ -170,7 +170,7 @@ impl FailingDisk {
     /// Returns an error if the files cannot be written.
     pub fn cut_power(&self, to: &Path) -> io::Result<()> {
         let root = fs::metadata(&self.root)?.ino();
-        self.with(|disk| disk.lay_out(root, to))
+        self.with(|disk| disk.materialize(root, to))
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut Disk) -> T) -> T {
@@ -192,14 +192,14 @@ fn disks() -> MutexGuard<'static, Vec<Disk>> {
 
 /// Implements `fsync` and `fdatasync`.
 pub fn sync(file: c_int) -> c_int {
-    let synced = on_disk_of(file, |disk, handle| disk.sync(file, handle));
+    let synced = with_disk_of(file, |disk, handle| disk.sync(file, handle));
     let synced = synced.unwrap_or_else(|| {
         // SAFETY: the caller of `fsync` keeps the descriptor open during the call.
         Ok(rustix::fs::fsync(unsafe { BorrowedFd::borrow_raw(file) })?)
     });
     match synced {
         Ok(()) => 0,
-        Err(error) => refuse(&error) as c_int,
+        Err(error) => set_errno(&error) as c_int,
     }
 }
 
@@ -209,17 +209,17 @@ pub fn sync(file: c_int) -> c_int {
 /// `file` must be open, and `bytes` must be valid for reads of `len` bytes.
 pub unsafe fn write(file: c_int, bytes: *const c_void, len: usize) -> isize {
     // SAFETY: the caller guarantees that `file` is open and `bytes` is valid.
-    let (handle, bytes) = unsafe { (BorrowedFd::borrow_raw(file), of_caller(bytes, len)) };
+    let (handle, bytes) = unsafe { (BorrowedFd::borrow_raw(file), slice_from_raw(bytes, len)) };
     match rustix::io::write(handle, bytes) {
         Ok(written) => {
             // Derive the write offset from the file position. A descriptor without a position is
             // not a regular file.
             if let Ok(end) = rustix::fs::tell(handle) {
-                note(file, end.saturating_sub(written as u64), written);
+                record_write(file, end.saturating_sub(written as u64), written);
             }
             written as isize
         }
-        Err(error) => refuse(&error.into()),
+        Err(error) => set_errno(&error.into()),
     }
 }
 
@@ -229,20 +229,20 @@ pub unsafe fn write(file: c_int, bytes: *const c_void, len: usize) -> isize {
 /// `file` must be open, and `bytes` must be valid for reads of `len` bytes.
 pub unsafe fn write_at(file: c_int, bytes: *const c_void, len: usize, offset: i64) -> isize {
     // SAFETY: the caller guarantees that `file` is open and `bytes` is valid.
-    let (handle, bytes) = unsafe { (BorrowedFd::borrow_raw(file), of_caller(bytes, len)) };
+    let (handle, bytes) = unsafe { (BorrowedFd::borrow_raw(file), slice_from_raw(bytes, len)) };
     let offset = offset as u64;
     match rustix::io::pwrite(handle, bytes, offset) {
         Ok(written) => {
-            note(file, offset, written);
+            record_write(file, offset, written);
             written as isize
         }
-        Err(error) => refuse(&error.into()),
+        Err(error) => set_errno(&error.into()),
     }
 }
 
 /// # Safety
 /// Unless `len` is 0, `bytes` must be valid for reads of `len` bytes.
-unsafe fn of_caller<'a>(bytes: *const c_void, len: usize) -> &'a [u8] {
+unsafe fn slice_from_raw<'a>(bytes: *const c_void, len: usize) -> &'a [u8] {
     match len {
         0 => &[],
         // SAFETY: the caller guarantees that `bytes` is valid for `len` bytes.
@@ -251,14 +251,14 @@ unsafe fn of_caller<'a>(bytes: *const c_void, len: usize) -> &'a [u8] {
 }
 
 /// Marks the written pages as dirty.
-fn note(file: RawFd, offset: u64, written: usize) {
+fn record_write(file: RawFd, offset: u64, written: usize) {
     // Skip stderr. A panicking thread may already hold the `DISKS` lock, and printing its message
     // would deadlock.
     if written == 0 || file == libc::STDERR_FILENO {
         return;
     }
     let pages = offset / PAGE as u64..=(offset + written as u64 - 1) / PAGE as u64;
-    on_disk_of(file, |disk, handle| {
+    with_disk_of(file, |disk, handle| {
         let inode = fs::metadata(handle)?.ino();
         if let Some(image) = disk.files.get_mut(&inode) {
             image.touched.extend(pages);
@@ -268,7 +268,7 @@ fn note(file: RawFd, offset: u64, written: usize) {
 }
 
 /// Stores `error` in `errno` and returns -1, as libc functions do on failure.
-fn refuse(error: &io::Error) -> isize {
+fn set_errno(error: &io::Error) -> isize {
     // SAFETY: `errno` is thread-local, and its address is valid for the lifetime of the thread.
     unsafe { *libc::__errno_location() = error.raw_os_error().unwrap_or(libc::EIO) };
     -1
@@ -276,7 +276,7 @@ fn refuse(error: &io::Error) -> isize {
 
 /// Calls `act` with the simulated disk that holds `file`. Returns `None` if the file is not on a
 /// simulated disk.
-fn on_disk_of(
+fn with_disk_of(
     file: RawFd,
     act: impl FnOnce(&mut Disk, &Path) -> io::Result<()>,
 ) -> Option<io::Result<()>> {
@@ -302,15 +302,15 @@ impl Disk {
         let metadata = fs::metadata(handle)?;
         let inode = metadata.ino();
         if metadata.is_dir() {
-            return if fails { failure() } else { self.sync_folder(inode, handle) };
+            return if fails { failure() } else { self.sync_dir(inode, handle) };
         }
         self.image(inode, handle)?.write_back(handle, metadata.len(), !fails)?;
         if fails {
-            let others = open_on(inode)?;
-            self.untold.extend(others.into_iter().map(|other| (other, inode)));
+            let others = open_fds(inode)?;
+            self.pending_errors.extend(others.into_iter().map(|other| (other, inode)));
         }
         // Report an error that is still pending for this handle.
-        if self.untold.remove(&(file, inode)) { failure() } else { Ok(()) }
+        if self.pending_errors.remove(&(file, inode)) { failure() } else { Ok(()) }
     }
 
     fn image(&mut self, inode: u64, path: &Path) -> io::Result<&mut Image> {
@@ -326,12 +326,12 @@ impl Disk {
         })
     }
 
-    fn sync_folder(&mut self, inode: u64, handle: &Path) -> io::Result<()> {
+    fn sync_dir(&mut self, inode: u64, handle: &Path) -> io::Result<()> {
         let mut entries = BTreeMap::new();
         for entry in fs::read_dir(handle)? {
             let entry = entry?;
-            let found = Entry { inode: entry.ino(), is_folder: entry.file_type()?.is_dir() };
-            if !found.is_folder {
+            let found = Entry { inode: entry.ino(), is_dir: entry.file_type()?.is_dir() };
+            if !found.is_dir {
                 match self.image(found.inode, &entry.path()) {
                     // The file was removed concurrently.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -340,17 +340,17 @@ impl Disk {
             }
             entries.insert(entry.file_name(), found);
         }
-        self.folders.insert(inode, entries);
+        self.dirs.insert(inode, entries);
         Ok(())
     }
 
-    fn lay_out(&self, folder: u64, to: &Path) -> io::Result<()> {
+    fn materialize(&self, dir: u64, to: &Path) -> io::Result<()> {
         fs::create_dir_all(to)?;
-        for (name, entry) in self.folders.get(&folder).into_iter().flatten() {
+        for (name, entry) in self.dirs.get(&dir).into_iter().flatten() {
             let path = to.join(name);
-            match entry.is_folder {
-                true => self.lay_out(entry.inode, &path)?,
-                false => self.files[&entry.inode].lay_out(&path)?,
+            match entry.is_dir {
+                true => self.materialize(entry.inode, &path)?,
+                false => self.files[&entry.inode].materialize(&path)?,
             }
         }
         Ok(())
@@ -359,7 +359,7 @@ impl Disk {
 
 impl Image {
     /// Marks all dirty pages as clean. They only become durable if `succeeds` is true.
-    fn write_back(&mut self, handle: &Path, len: u64, reaches: bool) -> io::Result<()> {
+    fn write_back(&mut self, handle: &Path, len: u64, succeeds: bool) -> io::Result<()> {
         let found = pages(&File::open(handle)?)?;
         let touched = std::mem::take(&mut self.touched);
         let mut clean = BTreeMap::new();
@@ -368,20 +368,20 @@ impl Image {
             fingerprint.write(page);
             let fingerprint = fingerprint.finish();
             let is_dirty = touched.contains(number) || self.clean.get(number) != Some(&fingerprint);
-            if is_dirty && reaches {
+            if is_dirty && succeeds {
                 self.pages.insert(*number, page.clone());
             }
             clean.insert(*number, fingerprint);
         }
         self.clean = clean;
-        if reaches {
+        if succeeds {
             self.pages.retain(|number, _| found.contains_key(number));
             self.len = len;
         }
         Ok(())
     }
 
-    fn lay_out(&self, path: &Path) -> io::Result<()> {
+    fn materialize(&self, path: &Path) -> io::Result<()> {
         let file = File::create(path)?;
         for (number, page) in &self.pages {
             // Bypass libc, whose overridden `pwrite64` would deadlock on the `DISKS` lock.
@@ -421,13 +421,14 @@ fn pages(file: &File) -> io::Result<BTreeMap<u64, Vec<u8>>> {
 }
 
 /// Returns all of this process's file descriptors that refer to `inode`.
-fn open_on(inode: u64) -> io::Result<Vec<RawFd>> {
+fn open_fds(inode: u64) -> io::Result<Vec<RawFd>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc/self/fd")? {
         let entry = entry?;
         // Ignore errors, because a descriptor may be closed concurrently.
-        let is_it = fs::metadata(entry.path()).is_ok_and(|metadata| metadata.ino() == inode);
-        if is_it && let Some(file) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
+        let matches = fs::metadata(entry.path()).is_ok_and(|metadata| metadata.ino() == inode);
+        if matches && let Some(file) = entry.file_name().to_str().and_then(|name| name.parse().ok())
+        {
             found.push(file);
         }
     }

@@ -24,13 +24,13 @@ use rpc::{
     process::{Process, blocking},
 };
 use runtime::{Fs, Rng, sim::SimFs};
-use scheduler::{Carrier, Error, Leadership, Lesson, SchedulerHandle};
+use scheduler::{Error, Leadership, RecoveryOutcome, SchedulerHandle, Transport};
 use tokio::task::JoinSet;
 use types::{StoreId, limits};
 
 use crate::{
     http_api,
-    members::{self, Forward, MembersService, Own, join::Newcomer},
+    members::{self, Forwarder, LocalMember, MembersService, join::JoiningService},
     monitoring::{metrics::ClusterMetrics, store_states},
     recovery::{self, quorum_loss::QuorumRecovery},
     service::{
@@ -50,7 +50,7 @@ pub struct SchedulerNode {
     addr: Option<SocketAddr>,
     address: String,
     scheduler: SchedulerHandle,
-    own: Own,
+    own: LocalMember,
     local: Arc<LocalScheduler>,
 }
 
@@ -72,22 +72,22 @@ impl SchedulerNode {
             Some(addr) => config.scheduler_address(0, addr),
             None => "embedded-scheduler".to_owned(),
         };
-        let gate = SchedulerGate::new(Newcomer::new(config));
+        let gate = SchedulerGate::new(JoiningService::new(config));
         if let Some(listener) = listener {
             tasks.spawn(listen::serve(listener, Protocol::Any, gate.clone(), process.acceptor()));
         }
         let (carrier, queue) = members::carrier();
         let scheduler = open(config, nth, process, &address, carrier).await?;
-        let own = Own::new(scheduler.clone(), address.clone(), process);
+        let own = LocalMember::new(scheduler.clone(), address.clone(), process);
         tasks.spawn(members::api_mode::follow(&own, process));
-        tasks.spawn(members::carry(queue, own.clone(), process.clone()));
+        tasks.spawn(members::run_sender(queue, own.clone(), process.clone()));
         tasks.spawn(members::locate::run(
             own.clone(),
             members::locate::seeds(config),
             process.clone(),
         ));
-        tasks.spawn(keep_time(scheduler.clone(), process.clone()));
-        tasks.spawn(log_leaders(scheduler.clone(), process.clone()));
+        tasks.spawn(run_ticker(scheduler.clone(), process.clone()));
+        tasks.spawn(log_leader_changes(scheduler.clone(), process.clone()));
         let member = Member {
             name: config.node.name.clone(),
             id: scheduler.member_id(),
@@ -97,7 +97,7 @@ impl SchedulerNode {
         let cluster_id = scheduler.cluster_id();
         let max_replicas = u32::try_from(config.replication.max_replicas).unwrap_or(u32::MAX);
         let pd = PdService::new(scheduler.clone(), cluster_id, member, max_replicas, process);
-        tasks.spawn(push_orders(pd.clone(), process.clone()));
+        tasks.spawn(push_operator_steps(pd.clone(), process.clone()));
         tasks.spawn(store_states::run(scheduler.clone(), process.clone()));
         let internal = PlacementService::new(scheduler.clone(), pd.clone(), own.clone());
         gate.open(services(&pd, &internal, &own, process, tasks));
@@ -113,8 +113,8 @@ impl SchedulerNode {
 
     /// Tells this member the address of `other`. After a restart, the recorded address may be out
     /// of date.
-    pub fn meet(&self, other: &SchedulerNode) {
-        self.own.hear(other.scheduler.member_id(), other.address());
+    pub fn add_route_to(&self, other: &SchedulerNode) {
+        self.own.record_address(other.scheduler.member_id(), other.address());
     }
 
     /// Waits until the group has a leader. A single-member group has one from the start.
@@ -139,10 +139,10 @@ impl SchedulerNode {
 
     /// Transfers leadership to another member, if one is eligible. Clients then do not have to wait
     /// for an election after this process exits.
-    pub async fn hand_over(&self) {
+    pub async fn resign(&self) {
         if self.scheduler.transfer_leader(None).is_ok() {
-            let patience = limits::SCHEDULER_TICK * limits::SCHEDULER_ELECTION_TICKS;
-            let _ = tokio::time::timeout(patience, self.scheduler.deposed()).await;
+            let election_timeout = limits::SCHEDULER_TICK * limits::SCHEDULER_ELECTION_TICKS;
+            let _ = tokio::time::timeout(election_timeout, self.scheduler.deposed()).await;
         }
     }
 
@@ -158,7 +158,7 @@ impl SchedulerNode {
 fn services(
     pd: &PdService,
     internal: &PlacementService,
-    own: &Own,
+    own: &LocalMember,
     process: &Process,
     tasks: &mut JoinSet<()>,
 ) -> SchedulerMux {
@@ -179,7 +179,7 @@ fn services(
             .max_decoding_message_size(members::MESSAGE_BYTES_MAX),
         health: HealthServer::new(HealthService::new(SchedulerMux::SERVICES, process.phase())),
         http: http_api::router(probes, pd.clone(), recovery),
-        forward: Forward::new(pd.clone()),
+        forward: Forwarder::new(pd.clone()),
     }
 }
 
@@ -192,7 +192,7 @@ async fn stop_on_failure(scheduler: SchedulerHandle, process: Process) {
 }
 
 /// Exposes a member's services to the stores of the same process.
-fn local_scheduler(pd: PdService, internal: PlacementService, own: Own) -> LocalScheduler {
+fn local_scheduler(pd: PdService, internal: PlacementService, own: LocalMember) -> LocalScheduler {
     LocalScheduler {
         cluster_id: pd.cluster_id(),
         header: pd.request_header(),
@@ -202,7 +202,7 @@ fn local_scheduler(pd: PdService, internal: PlacementService, own: Own) -> Local
         internal: Box::new(internal),
         heartbeats: Box::new(move |reports| pd.serve_heartbeats(reports)),
         addresses: Box::new(move || own.addresses()),
-        others: OnceLock::new(),
+        remote: OnceLock::new(),
     }
 }
 
@@ -211,70 +211,79 @@ async fn open(
     nth: usize,
     process: &Process,
     address: &str,
-    carrier: Carrier,
+    carrier: Transport,
 ) -> Result<SchedulerHandle, StartError> {
     let mut options = scheduler::Options::new(config.storage.api, Rng::from_entropy());
     config.apply_placement(&mut options.schedule);
     (options.member.name, options.member.address) = (config.node.name.clone(), address.to_owned());
-    (options.restore, options.carrier) = (restore_placement, carrier);
+    (options.restore, options.transport) = (restore_placement, carrier);
     options.adopts_api_mode = process.api_source == ApiModeSource::Cluster;
-    options.learns = !config.keeps_nothing();
+    options.recover_from_stores = !config.is_in_memory();
     let fs: Arc<dyn Fs> =
-        if config.keeps_nothing() { Arc::new(SimFs::new()) } else { process.fs.clone() };
+        if config.is_in_memory() { Arc::new(SimFs::new()) } else { process.fs.clone() };
     let (clock, data) = (process.clock.clone(), config.node.data_dir.clone());
     let dir = match nth {
         0 => data.join("scheduler"),
         _ => data.join(format!("scheduler-{}", nth + 1)),
     };
-    if members::join::must_begin(config, &*fs, &dir)? {
+    if members::join::must_join(config, &*fs, &dir)? {
         let security = &process.access.security;
-        members::join::begin(config, fs.clone(), &dir, address, process.api_source, security)
-            .await?;
+        members::join::join_unless_bootstrapping(
+            config,
+            fs.clone(),
+            &dir,
+            address,
+            process.api_source,
+            security,
+        )
+        .await?;
     }
-    let (files, folder) = (fs.clone(), dir.clone());
+    let (files, scheduler_dir) = (fs.clone(), dir.clone());
     let opened = blocking(move || {
         if nth == 0
             && let Some(store) = recovery::find_orphan(&*files, &data)?
         {
-            return Err(recovery::orphaned(&data, store));
+            return Err(recovery::orphan_error(&data, store));
         }
-        let opened = SchedulerHandle::open(files, clock, &folder, options);
-        opened.map_err(|error| recovery::damaged(&data, error))
+        let opened = SchedulerHandle::open(files, clock, &scheduler_dir, options);
+        opened.map_err(|error| recovery::open_error(&data, error))
     });
     let scheduler = opened.await?;
-    members::copies::take_place(&scheduler, fs, &dir, address, &process.access.security).await?;
+    members::copies::claim_address(&scheduler, fs, &dir, address, &process.access.security).await?;
     Ok(scheduler)
 }
 
 /// Ticks the scheduler until the process drains. Ticks keep the TSO window ahead of requests and
 /// drive scheduling.
-async fn keep_time(scheduler: SchedulerHandle, process: Process) {
+async fn run_ticker(scheduler: SchedulerHandle, process: Process) {
     let mut ticks = tokio::time::interval(limits::TSO_UPDATE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut draining = std::pin::pin!(listen::until_draining(process.phase()));
     loop {
         tokio::select! {
-            _ = ticks.tick() => scheduler.tick().iter().for_each(log_lesson),
+            _ = ticks.tick() => scheduler.tick().iter().for_each(log_id_recovery),
             () = &mut draining => return,
         }
     }
 }
 
 /// Logs every leader change. A single-member group never changes its leader.
-async fn log_leaders(scheduler: SchedulerHandle, process: Process) {
+async fn log_leader_changes(scheduler: SchedulerHandle, process: Process) {
     let mut leadership = scheduler.leadership();
-    let mut said = *leadership.borrow();
+    let mut last_logged = *leadership.borrow();
     let mut draining = std::pin::pin!(listen::until_draining(process.phase()));
     loop {
-        let is_new = |now: &Leadership| (now.serves, now.leader) != (said.serves, said.leader);
+        let is_new = |now: &Leadership| {
+            (now.is_serving, now.leader) != (last_logged.is_serving, last_logged.leader)
+        };
         tokio::select! {
             changed = leadership.wait_for(is_new) => match changed {
-                Ok(now) => said = *now,
+                Ok(now) => last_logged = *now,
                 Err(_) => return,
             },
             () = &mut draining => return,
         }
-        let Leadership { serves, leader, .. } = said;
+        let Leadership { is_serving: serves, leader, .. } = last_logged;
         match leader {
             Some(_) if serves => tracing::info!("became scheduler leader"),
             Some(leader) if leader != scheduler.member_id() => {
@@ -289,26 +298,28 @@ async fn log_leaders(scheduler: SchedulerHandle, process: Process) {
 
 /// Warns that ID and TSO recovery found the scheduler's data to be stale, or that some stores did
 /// not report in time.
-fn log_lesson(lesson: &Lesson) {
-    let Lesson { was_behind, silent, next_id, last_timestamp } = lesson;
+fn log_id_recovery(outcome: &RecoveryOutcome) {
+    let RecoveryOutcome { was_behind, unreported: silent, next_id, last_timestamp } = outcome;
     let silent: Vec<String> = silent.iter().map(StoreId::to_string).collect();
     let silent = silent.join(", ");
     match was_behind {
         true => tracing::warn!(
             next_id, %last_timestamp, silent,
-            "scheduler data is older than the state that stores report, possibly after a restore; resuming ID and timestamp allocation well above the reported values"
+            "scheduler data is older than the state that stores report, possibly after a restore; \
+             resuming ID and timestamp allocation well above the reported values"
         ),
         false => tracing::warn!(
             next_id,
             silent,
-            "some stores did not report their highest ID in time; resuming ID allocation 1,000,000 above the highest known ID"
+            "some stores did not report their highest ID in time; resuming ID allocation \
+             1,000,000 above the highest known ID"
         ),
     }
 }
 
 /// Pushes pending operator steps to stores until the process drains. This is separate from the
 /// ticker task because a step must wait until the IDs it contains are durable.
-async fn push_orders(pd: PdService, process: Process) {
+async fn push_operator_steps(pd: PdService, process: Process) {
     let mut ticks = tokio::time::interval(limits::PATROL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut draining = std::pin::pin!(listen::until_draining(process.phase()));
@@ -317,7 +328,7 @@ async fn push_orders(pd: PdService, process: Process) {
             _ = ticks.tick() => {}
             () = &mut draining => return,
         }
-        match pd.push_orders().await {
+        match pd.push_operator_steps().await {
             // Only the leader pushes steps. Keep running, because this member may be elected later.
             Ok(()) | Err(Error::NotLeader { .. }) => {}
             // The scheduler has stopped. `stop_on_failure` reports the cause.

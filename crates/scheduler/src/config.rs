@@ -18,7 +18,7 @@ pub struct ScheduleConfig {
     pub store_disconnect_time: Duration,
     /// A region with no heartbeat for this long is not scheduled, since it has no leader or its
     /// leader is unreachable. The default is three heartbeat intervals.
-    pub region_silent_time: Duration,
+    pub region_heartbeat_timeout: Duration,
     /// How long to wait for region heartbeats after startup before scheduling starts without them.
     pub prepare_timeout: Duration,
     /// The maximum number of concurrent balance-leader operators.
@@ -72,7 +72,7 @@ impl Default for ScheduleConfig {
         ScheduleConfig {
             max_store_down_time: Duration::from_secs(30 * 60),
             store_disconnect_time: Duration::from_secs(20),
-            region_silent_time: Duration::from_secs(3 * 60),
+            region_heartbeat_timeout: Duration::from_secs(3 * 60),
             prepare_timeout: Duration::from_secs(5 * 60),
             leader_schedule_limit: 4,
             region_schedule_limit: 2048,

@@ -28,7 +28,8 @@ pub enum Error {
     },
     /// The store's API mode differs from the cluster's, which is fixed when the cluster is created.
     #[error(
-        "API mode mismatch: the cluster has storage.api = \"{cluster}\" but the store was started with \"{request}\"; restart the store with storage.api = \"{cluster}\""
+        "API mode mismatch: the cluster has storage.api = \"{cluster}\" but the store was started \
+         with \"{request}\"; restart the store with storage.api = \"{cluster}\""
     )]
     ApiModeMismatch {
         /// The cluster's API mode.
@@ -50,7 +51,8 @@ pub enum Error {
     },
     /// A store was declared lost, but it may still be running.
     #[error(
-        "cannot declare store {id} lost: it sent a heartbeat recently, or the scheduler has only just started"
+        "cannot declare store {id} lost: it sent a heartbeat recently, or the scheduler has only \
+         just started"
     )]
     StoreAlive {
         /// The store that was declared lost.
@@ -59,9 +61,10 @@ pub enum Error {
     /// There are too few other stores to take over the store's replicas, so decommissioning it
     /// would never finish.
     #[error(
-        "cannot decommission store {id}: its regions ({regions}) need {replicas} replicas each, but the remaining stores can hold only {others}"
+        "cannot decommission store {id}: its regions ({regions}) need {replicas} replicas each, \
+         but the remaining stores can hold only {others}"
     )]
-    NoRoomElsewhere {
+    NotEnoughStores {
         /// The store to decommission.
         id: StoreId,
         /// The number of regions with a replica on the store.
@@ -81,19 +84,21 @@ pub enum Error {
     },
     /// The store's binary does not support the cluster's feature level.
     #[error(
-        "store {id} supports feature levels up to {knows}, but the cluster is at level {level}: upgrade the store"
+        "store {id} supports feature levels up to {supported_level}, but the cluster is at level \
+         {level}: upgrade the store"
     )]
-    ProgramTooOld {
+    StoreTooOld {
         /// The store that needs an upgrade.
         id: StoreId,
         /// The highest feature level that the store supports.
-        knows: FeatureLevel,
+        supported_level: FeatureLevel,
         /// The cluster's feature level.
         level: FeatureLevel,
     },
     /// A store has persisted a cluster feature level that this scheduler does not support.
     #[error(
-        "the cluster has reached feature level {level}, but this scheduler supports levels up to {}: upgrade the scheduler",
+        "the cluster has reached feature level {level}, but this scheduler supports levels up to \
+         {}: upgrade the scheduler",
         FeatureLevel::NEWEST
     )]
     SchedulerTooOld {
@@ -101,8 +106,8 @@ pub enum Error {
         level: FeatureLevel,
     },
     /// The feature level cannot be raised because some stores do not support it.
-    #[error("feature level {level} is not yet supported by {}", named(stores))]
-    LevelNotKnown {
+    #[error("feature level {level} is not yet supported by {}", format_stores(stores))]
+    LevelNotSupported {
         /// The requested feature level.
         level: FeatureLevel,
         /// The ids and addresses of the stores that do not support the level, or have not reported
@@ -110,8 +115,10 @@ pub enum Error {
         stores: Vec<(StoreId, String)>,
     },
     /// A second process tried to register with the id of a running store.
-    #[error("store {id} is already running at {address}: this process was started on a copy of its data")]
-    RunsElsewhere {
+    #[error(
+        "store {id} is already running at {address}: this process was started on a copy of its data"
+    )]
+    DuplicateStore {
         /// The store id that both processes claim.
         id: StoreId,
         /// The address of the running store.
@@ -119,26 +126,28 @@ pub enum Error {
     },
     /// The store's data directory is older than the store's last known incarnation.
     #[error(
-        "data directory of store {id} is stale: the store has run since it was copied or rolled back"
+        "data directory of store {id} is stale: the store has run since it was copied or rolled \
+         back"
     )]
     OutdatedData {
         /// The store with the stale data directory.
         id: StoreId,
     },
     /// The store is not reachable at its advertised address.
-    #[error("scheduler cannot reach store {id} at {address}: {why}")]
-    NotReached {
+    #[error("scheduler cannot reach store {id} at {address}: {reason}")]
+    StoreUnreachable {
         /// The unreachable store.
         id: StoreId,
         /// The store's advertised address.
         address: String,
         /// Why the connection attempt failed.
-        why: String,
+        reason: String,
     },
     /// The reported region is older than the cached region with the same id or an overlapping key
     /// range.
     #[error(
-        "region {region} is stale: it has epoch {epoch}, but the scheduler has region {known_region} at epoch {known}"
+        "region {region} is stale: it has epoch {epoch}, but the scheduler has region \
+         {known_region} at epoch {known}"
     )]
     StaleRegion {
         /// The reported region.
@@ -185,12 +194,10 @@ pub enum Error {
     },
     /// The scheduler has just started and is recovering the id and timestamp high-water marks from
     /// the stores. This error is transient.
-    #[error(
-        "the scheduler has just started and is recovering id and TSO state from the stores"
-    )]
-    Learning {
+    #[error("the scheduler has just started and is recovering id and TSO state from the stores")]
+    Recovering {
         /// The caller should retry once the log is durable up to this position.
-        again: LogPosition,
+        retry_after: LogPosition,
     },
     /// This scheduler member is not the leader. If the request was already waiting for its
     /// response, it may or may not have been applied. Clients match on the error text.
@@ -201,22 +208,23 @@ pub enum Error {
     },
     /// A scheduler member with this name or address already exists.
     #[error(
-        "scheduler member {} at {} (id {}) already has this name or address: if its data is lost, run `tinykv scheduler remove {}` first",
+        "scheduler member {} at {} (id {}) already has this name or address: if its data is lost, \
+         run `tinykv scheduler remove {}` first",
         member.name, member.address, member.id, member.id
     )]
-    MemberKnown {
+    MemberExists {
         /// The existing member with the same name or address.
         member: Member,
     },
     /// This member has been removed from the scheduler group.
     #[error("scheduler member {id} has been removed: delete its data directory and join again")]
-    MemberGone {
+    MemberRemoved {
         /// The id of the removed member.
         id: u64,
     },
     /// Scheduler members disagree about state that both have persisted.
     #[error("scheduler members have inconsistent state: {detail}")]
-    Contradiction {
+    Inconsistent {
         /// A description of the inconsistency.
         detail: String,
     },
@@ -246,7 +254,7 @@ pub enum Error {
 }
 
 /// Formats store ids and addresses as a comma-separated list for an error message.
-fn named(stores: &[(StoreId, String)]) -> String {
+fn format_stores(stores: &[(StoreId, String)]) -> String {
     let named: Vec<String> =
         stores.iter().map(|(id, address)| format!("store {id} ({address})")).collect();
     named.join(", ")
@@ -262,17 +270,17 @@ impl Error {
         match self {
             Error::NotBootstrapped
             | Error::Busy { .. }
-            | Error::Learning { .. }
+            | Error::Recovering { .. }
             | Error::ShutDown => ErrorClass::BackOff,
             Error::NotLeader { .. } => ErrorClass::Reroute,
             Error::AlreadyBootstrapped
             | Error::StoreTombstone { .. }
             | Error::StoreAlive { .. }
-            | Error::NoRoomElsewhere { .. }
+            | Error::NotEnoughStores { .. }
             | Error::AddressTaken { .. }
-            | Error::MemberKnown { .. }
-            | Error::LevelNotKnown { .. }
-            | Error::RunsElsewhere { .. }
+            | Error::MemberExists { .. }
+            | Error::LevelNotSupported { .. }
+            | Error::DuplicateStore { .. }
             | Error::OutdatedData { .. }
             | Error::KeyspaceExists
             | Error::StaleRegion { .. } => ErrorClass::Conflict,
@@ -281,16 +289,16 @@ impl Error {
             | Error::StoreNotFound { .. }
             | Error::OperatorNotFound { .. }
             | Error::KeyspaceNotFound
-            | Error::ProgramTooOld { .. }
+            | Error::StoreTooOld { .. }
             | Error::SchedulerTooOld { .. }
-            | Error::NotReached { .. }
+            | Error::StoreUnreachable { .. }
             | Error::KeyTooLarge { .. }
             | Error::Invalid { .. }
             | Error::Exhausted { .. } => ErrorClass::Invalid,
             Error::Poisoned { .. }
             | Error::Panicked
-            | Error::MemberGone { .. }
-            | Error::Contradiction { .. } => ErrorClass::Fatal,
+            | Error::MemberRemoved { .. }
+            | Error::Inconsistent { .. } => ErrorClass::Fatal,
             Error::Storage(error) => error.class(),
         }
     }
@@ -304,16 +312,16 @@ impl Error {
             Error::ApiModeMismatch { .. } => Code::ApiVersionMismatch,
             Error::StoreTombstone { .. } => Code::StoreRemoved,
             Error::StoreAlive { .. } => Code::StoreAlive,
-            Error::NoRoomElsewhere { .. } => Code::StoreNeeded,
+            Error::NotEnoughStores { .. } => Code::StoreNeeded,
             Error::AddressTaken { .. } => Code::AddressTaken,
             Error::NotLeader { .. } => Code::SchedulerFollows,
-            Error::MemberKnown { .. } => Code::MemberKnown,
-            Error::MemberGone { .. } => Code::MemberGone,
-            Error::Contradiction { .. } => Code::Corrupt,
-            Error::ProgramTooOld { .. } | Error::SchedulerTooOld { .. } => Code::NewerFormat,
-            Error::LevelNotKnown { .. } => Code::LevelNotKnown,
-            Error::RunsElsewhere { .. } | Error::OutdatedData { .. } => Code::OutdatedData,
-            Error::NotReached { .. } => Code::StoreNotReached,
+            Error::MemberExists { .. } => Code::MemberKnown,
+            Error::MemberRemoved { .. } => Code::MemberGone,
+            Error::Inconsistent { .. } => Code::Corrupt,
+            Error::StoreTooOld { .. } | Error::SchedulerTooOld { .. } => Code::NewerFormat,
+            Error::LevelNotSupported { .. } => Code::LevelNotKnown,
+            Error::DuplicateStore { .. } | Error::OutdatedData { .. } => Code::OutdatedData,
+            Error::StoreUnreachable { .. } => Code::StoreNotReached,
             Error::StaleRegion { .. } => Code::EpochNotMatch,
             Error::KeyTooLarge { .. } => Code::KeyTooLarge,
             Error::StoreNotFound { .. }
@@ -322,7 +330,7 @@ impl Error {
             | Error::KeyspaceNotFound
             | Error::Invalid { .. }
             | Error::Exhausted { .. } => Code::InvalidRequest,
-            Error::Busy { .. } | Error::Learning { .. } => Code::ServerIsBusy,
+            Error::Busy { .. } | Error::Recovering { .. } => Code::ServerIsBusy,
             Error::ShutDown => Code::SchedulerUnreachable,
             Error::Poisoned { .. } => Code::Poisoned,
             Error::Panicked => Code::Bug,

@@ -7,12 +7,12 @@ use types::{PeerRole, StoreId, limits};
 
 use crate::{
     ScheduleConfig, StoreStats,
-    cluster::{Liveness, Picture, RegionInfo, StoreState},
+    cluster::{ClusterView, Liveness, RegionInfo, StoreState},
 };
 
 /// The reason why a store is excluded from a scheduling decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum FilterReason {
     /// The store is offline, a tombstone or unknown.
     NotUp,
     /// The store has sent no heartbeat for `max_store_down_time`.
@@ -31,18 +31,18 @@ pub enum Refusal {
     Limit,
 }
 
-impl Refusal {
+impl FilterReason {
     /// Returns a human-readable description of the reason.
     pub fn name(self) -> &'static str {
         match self {
-            Refusal::NotUp => "not up",
-            Refusal::Down => "down",
-            Refusal::Disconnected => "disconnected",
-            Refusal::Busy => "busy",
-            Refusal::LowSpace => "low on space",
-            Refusal::Snapshots => "too many snapshots",
-            Refusal::Pending => "too many pending peers",
-            Refusal::Limit => "limit reached",
+            FilterReason::NotUp => "not up",
+            FilterReason::Down => "down",
+            FilterReason::Disconnected => "disconnected",
+            FilterReason::Busy => "busy",
+            FilterReason::LowSpace => "low on space",
+            FilterReason::Snapshots => "too many snapshots",
+            FilterReason::Pending => "too many pending peers",
+            FilterReason::Limit => "limit reached",
         }
     }
 }
@@ -57,55 +57,55 @@ impl ScheduleConfig {
     }
 }
 
-impl Picture<'_> {
+impl ClusterView<'_> {
     /// Returns the reason why `store` cannot receive a new peer, if any.
-    pub(crate) fn refuses_peer(&self, store: StoreId) -> Option<Refusal> {
-        if let Some(refusal) = self.refuses_leader(store) {
-            return Some(refusal);
+    pub(crate) fn filter_peer_target(&self, store: StoreId) -> Option<FilterReason> {
+        if let Some(reason) = self.filter_leader_target(store) {
+            return Some(reason);
         }
         let stats = self.health.store(store).and_then(|known| known.stats.as_ref());
-        let Some(stats) = stats else { return Some(Refusal::Disconnected) };
+        let Some(stats) = stats else { return Some(FilterReason::Disconnected) };
         let receiving = stats.receiving_snapshots.saturating_add(stats.applying_snapshots);
         let pending = self.regions.of_store(store).pending;
         if self.config.is_low_on_space(stats) {
-            Some(Refusal::LowSpace)
+            Some(FilterReason::LowSpace)
         } else if self.config.max_snapshot_count <= receiving {
-            Some(Refusal::Snapshots)
+            Some(FilterReason::Snapshots)
         } else if self.config.max_pending_peer_count <= pending {
-            Some(Refusal::Pending)
+            Some(FilterReason::Pending)
         } else {
-            (self.config.store_add_limit <= self.load(store).adding).then_some(Refusal::Limit)
+            (self.config.store_add_limit <= self.load(store).adding).then_some(FilterReason::Limit)
         }
     }
 
     /// Returns the reason why a peer cannot be moved off `store`, if any. Not used when repairing
     /// peers on down or offline stores.
-    pub(crate) fn refuses_removal(&self, store: StoreId) -> Option<Refusal> {
-        let Some(known) = self.health.store(store) else { return Some(Refusal::NotUp) };
+    pub(crate) fn filter_peer_source(&self, store: StoreId) -> Option<FilterReason> {
+        let Some(known) = self.health.store(store) else { return Some(FilterReason::NotUp) };
         match self.health.liveness(store) {
-            Liveness::Down => return Some(Refusal::Down),
-            Liveness::Disconnected => return Some(Refusal::Disconnected),
+            Liveness::Down => return Some(FilterReason::Down),
+            Liveness::Disconnected => return Some(FilterReason::Disconnected),
             Liveness::Serving => {}
         }
         if known.stats.as_ref().is_some_and(|stats| stats.is_busy) {
-            return Some(Refusal::Busy);
+            return Some(FilterReason::Busy);
         }
-        (self.config.store_remove_limit <= self.load(store).removing).then_some(Refusal::Limit)
+        (self.config.store_remove_limit <= self.load(store).removing).then_some(FilterReason::Limit)
     }
 
     /// Returns the reason why `store` cannot receive a leader, if any.
-    pub(crate) fn refuses_leader(&self, store: StoreId) -> Option<Refusal> {
-        let Some(known) = self.health.store(store) else { return Some(Refusal::NotUp) };
+    pub(crate) fn filter_leader_target(&self, store: StoreId) -> Option<FilterReason> {
+        let Some(known) = self.health.store(store) else { return Some(FilterReason::NotUp) };
         if known.store.state != StoreState::Up {
-            return Some(Refusal::NotUp);
+            return Some(FilterReason::NotUp);
         }
         match self.health.liveness(store) {
-            Liveness::Down => Some(Refusal::Down),
-            Liveness::Disconnected => Some(Refusal::Disconnected),
+            Liveness::Down => Some(FilterReason::Down),
+            Liveness::Disconnected => Some(FilterReason::Disconnected),
             Liveness::Serving => {
                 let is_busy = known.stats.as_ref().is_some_and(|stats| stats.is_busy);
                 let is_full = self.health.is_full(store);
-                is_busy.then_some(Refusal::Busy).or(is_full.then_some(Refusal::LowSpace))
+                is_busy.then_some(FilterReason::Busy).or(is_full.then_some(FilterReason::LowSpace))
             }
         }
     }
@@ -134,7 +134,8 @@ impl Picture<'_> {
     fn targets_for(&self, region: &RegionInfo, except: StoreId) -> impl Iterator<Item = StoreId> {
         let targets = self.targets().iter().copied();
         targets.filter(move |&store| {
-            region.region.peer_on(store).is_none() && !self.is_too_close(region, store, except)
+            region.region.peer_on(store).is_none()
+                && !self.violates_isolation_level(region, store, except)
         })
     }
 
@@ -147,6 +148,8 @@ impl Picture<'_> {
             .filter(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter))
             .filter(|peer| self.health.is_healthy(region, peer))
             .map(|peer| peer.store_id)
-            .min_by_key(|&store| (self.refuses_leader(store).is_some(), self.load(store).leaders))
+            .min_by_key(|&store| {
+                (self.filter_leader_target(store).is_some(), self.load(store).leaders)
+            })
     }
 }

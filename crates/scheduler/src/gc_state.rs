@@ -10,9 +10,9 @@
 use types::{Bytes, TimeStamp};
 
 use crate::{
-    Answer, Error, Now, Record, Result, Scheduler, ServiceSafePoint,
+    Error, Now, Record, Response, Result, Scheduler, ServiceSafePoint,
     last_backup::LAST_BACKUP,
-    safe_point::{GC_WORKER, NEVER, Wish},
+    safe_point::{GC_WORKER, NEVER, ServiceEntry},
 };
 
 /// The current safe points and GC barriers.
@@ -28,7 +28,7 @@ pub struct GcState {
 
 /// The result of advancing a safe point.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Advanced {
+pub struct SafePointAdvance {
     /// The safe point before the request.
     pub old: TimeStamp,
     /// The safe point after the request.
@@ -42,15 +42,15 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn gc_state(&mut self, now: Now) -> Result<Answer<GcState>> {
+    pub fn gc_state(&mut self, now: Now) -> Result<Response<GcState>> {
         self.cluster.check_bootstrapped()?;
-        let seconds = self.seconds_for_wishes(now);
+        let seconds = self.ttl_clock_seconds(now);
         let value = GcState {
             txn_safe_point: self.safe_points.txn(seconds),
             gc_safe_point: self.safe_points.gc,
             barriers: self.safe_points.barriers(seconds).collect(),
         };
-        Ok(Answer { value, after: self.rests_on.safe_points })
+        Ok(Response { value, after: self.depends_on.safe_points })
     }
 
     /// Advances the txn safe point to `target`, or to the lowest barrier if that is lower.
@@ -62,9 +62,9 @@ impl Scheduler {
         &mut self,
         now: Now,
         target: TimeStamp,
-    ) -> Result<Answer<Advanced>> {
+    ) -> Result<Response<SafePointAdvance>> {
         self.cluster.check_bootstrapped()?;
-        let seconds = self.expire_wishes(now);
+        let seconds = self.expire_service_safe_points(now);
         let old = self.safe_points.txn(seconds);
         if target < old {
             return Err(Error::invalid(format!(
@@ -72,8 +72,8 @@ impl Scheduler {
             )));
         }
         let blocker = self.raise_txn_safe_point(seconds, target);
-        let value = Advanced { old, new: self.safe_points.txn(seconds), blocker };
-        Ok(Answer { value, after: self.rests_on.safe_points })
+        let value = SafePointAdvance { old, new: self.safe_points.txn(seconds), blocker };
+        Ok(Response { value, after: self.depends_on.safe_points })
     }
 
     /// Advances the GC safe point to `target`, which must not exceed the txn safe point.
@@ -85,20 +85,21 @@ impl Scheduler {
         &mut self,
         now: Now,
         target: TimeStamp,
-    ) -> Result<Answer<Advanced>> {
+    ) -> Result<Response<SafePointAdvance>> {
         self.cluster.check_bootstrapped()?;
-        let seconds = self.seconds_for_wishes(now);
+        let seconds = self.ttl_clock_seconds(now);
         let (old, txn) = (self.safe_points.gc, self.safe_points.txn(seconds));
         if target < old || txn < target {
             return Err(Error::invalid(format!(
-                "cannot advance the GC safe point to {target}: it must be between the current GC safe point {old} and the txn safe point {txn}"
+                "cannot advance the GC safe point to {target}: it must be between the current GC \
+                 safe point {old} and the txn safe point {txn}"
             )));
         }
         if old < target {
             self.commit(Record::GcSafePoint(target));
         }
-        let value = Advanced { old, new: target, blocker: None };
-        Ok(Answer { value, after: self.rests_on.safe_points })
+        let value = SafePointAdvance { old, new: target, blocker: None };
+        Ok(Response { value, after: self.depends_on.safe_points })
     }
 
     /// Advances the GC safe point to `target`, or to the lowest barrier if that is lower, and
@@ -110,12 +111,12 @@ impl Scheduler {
     pub fn update_gc_safe_point(
         &mut self,
         now: Now,
-        wanted: TimeStamp,
-    ) -> Result<Answer<TimeStamp>> {
+        target: TimeStamp,
+    ) -> Result<Response<TimeStamp>> {
         self.cluster.check_bootstrapped()?;
-        let seconds = self.seconds_for_wishes(now);
+        let seconds = self.ttl_clock_seconds(now);
         let barriers = self.safe_points.barriers(seconds).map(|barrier| barrier.safe_point);
-        let allowed = barriers.fold(wanted, TimeStamp::min);
+        let allowed = barriers.fold(target, TimeStamp::min);
         if self.safe_points.gc < allowed {
             self.commit(Record::GcSafePoint(allowed));
         }
@@ -133,10 +134,12 @@ impl Scheduler {
         id: &[u8],
         ttl_seconds: i64,
         at: TimeStamp,
-    ) -> Result<Answer<ServiceSafePoint>> {
+    ) -> Result<Response<ServiceSafePoint>> {
         check_barrier_id(id)?;
         if ttl_seconds <= 0 {
-            return Err(Error::invalid("invalid GC barrier TTL {ttl_seconds}: must be at least 1 second"));
+            return Err(Error::invalid(
+                "invalid GC barrier TTL {ttl_seconds}: must be at least 1 second",
+            ));
         }
         let smallest = self.update_service_safe_point(now, id, ttl_seconds, at)?;
         let txn = smallest.value.safe_point;
@@ -146,7 +149,7 @@ impl Scheduler {
             )));
         }
         let value = ServiceSafePoint { service: id.to_vec().into(), safe_point: at, ttl_seconds };
-        Ok(Answer { value, after: smallest.after })
+        Ok(Response { value, after: smallest.after })
     }
 
     /// Removes a barrier and returns it, or returns `None` if no barrier has this id.
@@ -157,12 +160,12 @@ impl Scheduler {
         &mut self,
         now: Now,
         id: &[u8],
-    ) -> Result<Answer<Option<ServiceSafePoint>>> {
+    ) -> Result<Response<Option<ServiceSafePoint>>> {
         check_barrier_id(id)?;
-        let seconds = self.seconds_for_wishes(now);
+        let seconds = self.ttl_clock_seconds(now);
         let removed = self.safe_points.barriers(seconds).find(|barrier| barrier.service == id);
         let after = self.update_service_safe_point(now, id, 0, TimeStamp::ZERO)?.after;
-        Ok(Answer { value: removed, after })
+        Ok(Response { value: removed, after })
     }
 
     /// Advances the txn safe point towards `target`, never moving it backwards. Returns the barrier
@@ -177,8 +180,8 @@ impl Scheduler {
         let allowed = blocker.as_ref().map_or(target, |barrier| barrier.safe_point);
         let safe_point = allowed.max(self.safe_points.txn(seconds));
         let service = Bytes::from_static(GC_WORKER);
-        let wish = Wish { safe_point, expires_at: NEVER };
-        if self.safe_points.services.get(&service) != Some(&wish) {
+        let entry = ServiceEntry { safe_point, expires_at: NEVER };
+        if self.safe_points.services.get(&service) != Some(&entry) {
             self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: NEVER });
         }
         blocker
@@ -186,8 +189,8 @@ impl Scheduler {
 
     /// Deletes expired service safe points, so that a backward clock jump cannot revive them.
     /// Returns the current time in Unix seconds.
-    pub(crate) fn expire_wishes(&mut self, now: Now) -> u64 {
-        let seconds = self.seconds_for_wishes(now);
+    pub(crate) fn expire_service_safe_points(&mut self, now: Now) -> u64 {
+        let seconds = self.ttl_clock_seconds(now);
         for service in self.safe_points.expired(seconds) {
             self.commit(Record::ServiceSafePointRemoved { service });
         }

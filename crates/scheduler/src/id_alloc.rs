@@ -7,7 +7,7 @@ use types::limits::ID_WINDOW;
 
 /// The highest id accepted from a store during id recovery. A higher one would leave too few ids to
 /// allocate.
-pub(crate) const LEARNED_MAX: u64 = 1 << 62;
+pub(crate) const RECOVERED_ID_MAX: u64 = 1 << 62;
 
 /// A range of consecutive ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(crate) struct IdAllocator {
 
 /// The reason why an id allocation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum AllocError {
     /// The window must first be extended to `end`. The allocator is unchanged.
     NeedWindow {
         /// The required end of the window.
@@ -47,13 +47,13 @@ impl Default for IdAllocator {
 
 impl IdAllocator {
     /// Allocates `count` consecutive ids. A count of 0 is treated as 1.
-    pub(crate) fn allocate(&mut self, count: u32) -> Result<IdBatch, Refusal> {
+    pub(crate) fn allocate(&mut self, count: u32) -> Result<IdBatch, AllocError> {
         let count = u64::from(count.max(1));
-        let end = self.next.checked_add(count).ok_or(Refusal::Exhausted)?;
+        let end = self.next.checked_add(count).ok_or(AllocError::Exhausted)?;
         if self.window_end < end {
             let window_end =
-                self.next.checked_add(count.max(ID_WINDOW)).ok_or(Refusal::Exhausted)?;
-            return Err(Refusal::NeedWindow { end: window_end });
+                self.next.checked_add(count.max(ID_WINDOW)).ok_or(AllocError::Exhausted)?;
+            return Err(AllocError::NeedWindow { end: window_end });
         }
         let batch = IdBatch { first: self.next, last: end - 1 };
         self.next = end;
@@ -73,7 +73,7 @@ impl IdAllocator {
     }
 
     /// Skips all ids below `first`, even if that moves past the end of the window.
-    pub(crate) fn begin_at(&mut self, first: u64) {
+    pub(crate) fn skip_to(&mut self, first: u64) {
         self.next = self.next.max(first);
     }
 
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     fn take(ids: &mut IdAllocator, count: u32) -> (u64, u64) {
-        if let Err(Refusal::NeedWindow { end }) = ids.clone().allocate(count) {
+        if let Err(AllocError::NeedWindow { end }) = ids.clone().allocate(count) {
             ids.extend(end);
         }
         let batch = ids.allocate(count).unwrap();
@@ -101,24 +101,24 @@ mod tests {
     }
 
     #[test]
-    fn a_window_comes_first_and_serves_many() {
+    fn allocation_requires_a_window() {
         let mut ids = IdAllocator::default();
-        assert_eq!(ids.allocate(1), Err(Refusal::NeedWindow { end: 1001 }));
+        assert_eq!(ids.allocate(1), Err(AllocError::NeedWindow { end: 1001 }));
         assert_eq!(take(&mut ids, 1), (1, 1));
         assert_eq!(take(&mut ids, 0), (2, 2), "a count of 0 should allocate one id");
         assert_eq!(take(&mut ids, 998), (3, 1000));
-        assert_eq!(ids.allocate(1), Err(Refusal::NeedWindow { end: 2001 }));
+        assert_eq!(ids.allocate(1), Err(AllocError::NeedWindow { end: 2001 }));
     }
 
     #[test]
-    fn a_batch_larger_than_a_window_is_one_batch() {
+    fn batch_larger_than_window_is_contiguous() {
         let mut ids = IdAllocator::default();
         take(&mut ids, 10);
         assert_eq!(take(&mut ids, 5000), (11, 5010));
     }
 
     #[test]
-    fn a_restart_skips_the_rest_of_the_window() {
+    fn restart_skips_rest_of_window() {
         let mut ids = IdAllocator::default();
         take(&mut ids, 1);
         ids.restart();
@@ -126,10 +126,10 @@ mod tests {
     }
 
     #[test]
-    fn the_last_ids_are_not_followed_by_the_first() {
+    fn ids_do_not_wrap_around() {
         let mut ids = IdAllocator { next: u64::MAX - 1500, window_end: u64::MAX - 1500 };
         assert_eq!(take(&mut ids, 1000), (u64::MAX - 1500, u64::MAX - 501));
-        assert_eq!(ids.allocate(1), Err(Refusal::Exhausted));
-        assert_eq!(ids.allocate(u32::MAX), Err(Refusal::Exhausted));
+        assert_eq!(ids.allocate(1), Err(AllocError::Exhausted));
+        assert_eq!(ids.allocate(u32::MAX), Err(AllocError::Exhausted));
     }
 }

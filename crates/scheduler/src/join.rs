@@ -14,59 +14,61 @@
 //!   writes it has acknowledged.
 
 use types::{
-    ApiMode, FeatureLevel, Incarnation, Region, Standing, StoreId, marks::mutant, standing::Verdict,
+    ApiMode, FeatureLevel, Incarnation, Region, RegistrationState, StoreId, marks::mutant,
+    standing::Verdict,
 };
 
 use crate::{
-    Answer, ClusterConfig, Error, Record, Result, Scheduler, Store, StoreState, cluster::Claim,
+    ClusterConfig, Error, Record, Response, Result, Scheduler, Store, StoreState,
+    cluster::AddressClaim,
 };
 
 /// A store's registration request.
 #[derive(Clone, Debug)]
-pub struct Joining {
+pub struct JoinRequest {
     /// The store's metadata.
     pub store: Store,
     /// The initial regions that the store prepared in case it bootstraps the cluster.
     pub first_regions: Vec<Region>,
     /// The highest feature level that the store supports.
-    pub knows: FeatureLevel,
+    pub supported_level: FeatureLevel,
     /// The registration state persisted in the store's data directory. `None` if it has none yet,
     /// or the cluster's feature level does not support it.
-    pub standing: Option<Standing>,
+    pub registration: Option<RegistrationState>,
     /// The result of probing the store's address.
-    pub found: Found,
+    pub probe: ProbeResult,
 }
 
 /// The result of probing a store's advertised address and its previously registered address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct ProbeResult {
     /// The process that responded at the advertised address.
-    pub there: There,
+    pub responder: Responder,
     /// Whether another process with the same store id responded at the previously registered
     /// address.
-    pub runs_elsewhere: bool,
+    pub is_duplicate: bool,
 }
 
 /// The process that responded to a probe of a store's advertised address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum There {
+pub enum Responder {
     /// The registering process itself responded. Also used for stores without a listener, which are
     /// never dialled.
-    Itself,
+    SameProcess,
     /// A different store responded.
     Other(StoreId),
     /// No store identified itself at the address. Contains the reason.
-    Nobody(String),
+    Unreachable(String),
 }
 
 /// The outcome of a registration request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Joined {
+pub enum JoinOutcome {
     /// The store is registered.
-    Taken,
+    Registered,
     /// Another store bootstrapped the cluster first. This store must durably delete the initial
     /// regions it prepared, then retry.
-    MustForgetRegions,
+    MustDiscardRegions,
 }
 
 impl Scheduler {
@@ -77,20 +79,20 @@ impl Scheduler {
     }
 
     /// Returns the API mode as a response that is held until the mode is committed.
-    pub fn api_mode_answer(&self) -> Answer<ApiMode> {
-        self.cluster_answer(self.api_mode())
+    pub fn api_mode_response(&self) -> Response<ApiMode> {
+        self.cluster_response(self.api_mode())
     }
 
     /// Sets the API mode to `requested` if it can still be chosen and no other store has chosen
     /// first. Returns the cluster's API mode.
-    pub fn choose_api_mode(&mut self, wanted: ApiMode) -> Answer<ApiMode> {
+    pub fn choose_api_mode(&mut self, requested: ApiMode) -> Response<ApiMode> {
         if self.is_api_mode_open() && !self.cluster.is_v1_reserved {
-            match wanted {
+            match requested {
                 ApiMode::V1 => self.cluster.is_v1_reserved = true,
                 other => self.commit(Record::ApiModeChosen(other)),
             }
         }
-        self.api_mode_answer()
+        self.api_mode_response()
     }
 
     /// Registers a store or updates its metadata. The first store bootstraps the cluster, using
@@ -101,34 +103,44 @@ impl Scheduler {
     /// a feature level mismatch. Returns `DuplicateStore` if the store is already running,
     /// `OutdatedData` if its data directory is stale, `StoreUnreachable` if the probe failed, and
     /// `Invalid` if the request is malformed.
-    pub fn join(&mut self, joining: Joining, config: ClusterConfig) -> Result<Answer<Joined>> {
-        let Joining { store, first_regions, knows, standing, found } = joining;
+    pub fn join(
+        &mut self,
+        request: JoinRequest,
+        config: ClusterConfig,
+    ) -> Result<Response<JoinOutcome>> {
+        let JoinRequest { store, first_regions, supported_level, registration, probe } = request;
         let id = store.id;
-        let known_at = self.cluster.stores.get(&id).map(|known| known.store.address.clone());
+        let registered_address =
+            self.cluster.stores.get(&id).map(|known| known.store.address.clone());
         if self.cluster.bootstrapped {
             if self.health().state(id) == Some(StoreState::Tombstone) {
                 return Err(Error::StoreTombstone { id });
             }
-            self.check_program(id, knows)?;
-            if known_at.is_none() && !first_regions.is_empty() {
-                return Ok(self.cluster_answer(Joined::MustForgetRegions));
+            self.check_supported_level(id, supported_level)?;
+            if registered_address.is_none() && !first_regions.is_empty() {
+                return Ok(self.cluster_response(JoinOutcome::MustDiscardRegions));
             }
         }
-        if found.runs_elsewhere && !mutant!("copies_run_beside_their_stores") {
-            return Err(Error::RunsElsewhere { id, address: known_at.unwrap_or_default() });
+        if probe.is_duplicate && !mutant!("copies_run_beside_their_stores") {
+            return Err(Error::DuplicateStore {
+                id,
+                address: registered_address.unwrap_or_default(),
+            });
         }
-        self.check_standing(id, standing.as_ref())?;
-        let claim = match found.there {
-            There::Itself => Claim::Proven,
+        self.check_registration(id, registration.as_ref())?;
+        let claim = match probe.responder {
+            Responder::SameProcess => AddressClaim::Verified,
             // The store was already registered at this address and no other store responded there.
             // A failed probe must not prevent it from restarting.
-            There::Nobody(_) if known_at.as_ref() == Some(&store.address) => Claim::Unproven,
-            There::Other(other) => {
-                let why = format!("store {other} is listening on that address");
-                return Err(Error::NotReached { id, address: store.address, why });
+            Responder::Unreachable(_) if registered_address.as_ref() == Some(&store.address) => {
+                AddressClaim::Unverified
             }
-            There::Nobody(why) => {
-                return Err(Error::NotReached { id, address: store.address, why });
+            Responder::Other(other) => {
+                let reason = format!("store {other} is listening on that address");
+                return Err(Error::StoreUnreachable { id, address: store.address, reason });
+            }
+            Responder::Unreachable(reason) => {
+                return Err(Error::StoreUnreachable { id, address: store.address, reason });
             }
         };
         if self.cluster.bootstrapped {
@@ -136,14 +148,14 @@ impl Scheduler {
                 self.commit(Record::StorePut(changed));
             }
             // This may have taken an empty store offline, which can become a tombstone right away.
-            self.placement.look_for_empty_stores();
+            self.placement.request_bury_check();
         } else {
             let _ = self.bootstrap(store, first_regions, self.api_mode())?;
             let _ = self.put_cluster_config(config)?;
-            self.reach_level(knows);
+            self.advance_level(supported_level);
         }
-        self.note(id, knows, standing);
-        Ok(self.cluster_answer(Joined::Taken))
+        self.update_registration(id, supported_level, registration);
+        Ok(self.cluster_response(JoinOutcome::Registered))
     }
 
     /// Renews a store's registration, updating its supported feature level and registration state.
@@ -151,29 +163,34 @@ impl Scheduler {
     /// # Errors
     /// Returns `StoreNotFound` or `StoreTombstone` if the store is unknown or removed, and
     /// `OutdatedData` if another process has since registered as this store.
-    pub fn stay(
+    pub fn renew_registration(
         &mut self,
         id: StoreId,
-        knows: FeatureLevel,
-        standing: Option<Standing>,
-    ) -> Result<Answer<()>> {
+        supported_level: FeatureLevel,
+        registration: Option<RegistrationState>,
+    ) -> Result<Response<()>> {
         self.cluster.check_reporting_store(id)?;
-        self.check_standing(id, standing.as_ref())?;
-        self.note(id, knows, standing);
-        Ok(self.cluster_answer(()))
+        self.check_registration(id, registration.as_ref())?;
+        self.update_registration(id, supported_level, registration);
+        Ok(self.cluster_response(()))
     }
 
     /// Rejects a data directory that predates the store's latest incarnation, or whose feature
     /// level this scheduler does not support.
-    fn check_standing(&self, id: StoreId, standing: Option<&Standing>) -> Result<()> {
-        if let Some(Standing { level, .. }) = standing
+    fn check_registration(
+        &self,
+        id: StoreId,
+        registration: Option<&RegistrationState>,
+    ) -> Result<()> {
+        if let Some(RegistrationState { level, .. }) = registration
             && FeatureLevel::NEWEST < *level
         {
             return Err(Error::SchedulerTooOld { level: *level });
         }
         let known = self.cluster.stores.get(&id).and_then(|known| known.incarnation);
         let Some(known) = known else { return Ok(()) };
-        let verdict = standing.map_or(Verdict::Outdated, |standing| standing.verdict(known));
+        let verdict =
+            registration.map_or(Verdict::Outdated, |registration| registration.verdict(known));
         match verdict {
             Verdict::Outdated if !mutant!("old_data_have_a_place") => {
                 Err(Error::OutdatedData { id })
@@ -183,16 +200,21 @@ impl Scheduler {
     }
 
     /// Updates the store's supported feature level and persists its latest incarnation.
-    fn note(&mut self, id: StoreId, knows: FeatureLevel, standing: Option<Standing>) {
+    fn update_registration(
+        &mut self,
+        id: StoreId,
+        supported_level: FeatureLevel,
+        registration: Option<RegistrationState>,
+    ) {
         let Some(known) = self.cluster.stores.get_mut(&id) else { return };
-        known.knows = knows;
-        let Some(standing) = standing else { return };
-        let newest = standing.newest();
-        let is_news = known.incarnation != newest;
+        known.supported_level = supported_level;
+        let Some(registration) = registration else { return };
+        let newest = registration.newest();
+        let has_changed = known.incarnation != newest;
         // The scheduler may have been restored from a backup taken before the feature level was
         // raised.
-        self.reach_level(standing.level);
-        if let Some(Incarnation { counter, number }) = newest.filter(|_| is_news) {
+        self.advance_level(registration.level);
+        if let Some(Incarnation { counter, number }) = newest.filter(|_| has_changed) {
             self.commit(Record::StoreIncarnation { store: id, counter, number });
         }
     }

@@ -14,7 +14,7 @@ use types::{
     limits::{KEYSPACE_CONFIG_BYTES_MAX, KEYSPACES_MAX},
 };
 
-use crate::{Answer, Error, Now, Record, Result, Scheduler};
+use crate::{Error, Now, Record, Response, Result, Scheduler};
 
 /// The name of keyspace 0.
 const DEFAULT: &str = "DEFAULT";
@@ -26,11 +26,11 @@ const ID_MAX: u32 = (1 << 24) - 1;
 const NAME_BYTES_MAX: usize = 20;
 
 /// Config keys that PD manages internally. They are dropped from create requests.
-const NOT_TAKEN: [&str; 3] =
+const IGNORED_CONFIG_KEYS: [&str; 3] =
     ["tso_keyspace_group_id", "meta_service_group_id", "meta_service_group_addrs"];
 
 /// Config entries that would enable keyspace-level GC, which is not supported.
-const OWN_GC: [(&str, &str); 2] =
+const KEYSPACE_LEVEL_GC: [(&str, &str); 2] =
     [("gc_management_type", "keyspace_level"), ("safe_point_version", "v2")];
 
 /// The metadata of a keyspace.
@@ -117,7 +117,7 @@ impl Scheduler {
         name: &str,
         id: Option<u32>,
         mut config: BTreeMap<String, String>,
-    ) -> Result<Answer<Arc<Keyspace>>> {
+    ) -> Result<Response<Arc<Keyspace>>> {
         self.cluster.check_bootstrapped()?;
         check_name(name)?;
         if let Some(id) = id.filter(|id| !(1..=ID_MAX).contains(id)) {
@@ -128,11 +128,12 @@ impl Scheduler {
         let level = self.level();
         if level < Keyspace::RECORDED_SINCE {
             return Err(Error::invalid(format!(
-                "cannot create keyspace {name}: feature level {} is required but the cluster is at level {level}; upgrade all nodes, then run `tinykv level raise`",
+                "cannot create keyspace {name}: feature level {} is required but the cluster is \
+                 at level {level}; upgrade all nodes, then run `tinykv level raise`",
                 Keyspace::RECORDED_SINCE,
             )));
         }
-        config.retain(|name, _| !NOT_TAKEN.contains(&name.as_str()));
+        config.retain(|name, _| !IGNORED_CONFIG_KEYS.contains(&name.as_str()));
         check_config(&config)?;
         let known = &self.keyspaces;
         if known.ids.contains_key(name) || id.is_some_and(|id| known.by_id.contains_key(&id)) {
@@ -156,7 +157,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `KeyspaceNotFound` if it does not exist.
-    pub fn keyspace(&self, name: &str) -> Result<Answer<Arc<Keyspace>>> {
+    pub fn keyspace(&self, name: &str) -> Result<Response<Arc<Keyspace>>> {
         self.keyspace_by_id(*self.keyspaces.ids.get(name).ok_or(Error::KeyspaceNotFound)?)
     }
 
@@ -164,17 +165,17 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `KeyspaceNotFound` if it does not exist.
-    pub fn keyspace_by_id(&self, id: u32) -> Result<Answer<Arc<Keyspace>>> {
+    pub fn keyspace_by_id(&self, id: u32) -> Result<Response<Arc<Keyspace>>> {
         let found = self.keyspaces.by_id.get(&id).ok_or(Error::KeyspaceNotFound)?;
-        Ok(self.cluster_answer(Arc::clone(found)))
+        Ok(self.cluster_response(Arc::clone(found)))
     }
 
     /// Returns up to `limit` keyspaces in id order, starting at id `from`. A limit of 0 means no
     /// limit.
-    pub fn all_keyspaces(&self, from: u32, limit: usize) -> Answer<Vec<Arc<Keyspace>>> {
+    pub fn all_keyspaces(&self, from: u32, limit: usize) -> Response<Vec<Arc<Keyspace>>> {
         let limit = if limit == 0 { usize::MAX } else { limit };
         let found = self.keyspaces.by_id.range(from..).take(limit);
-        self.cluster_answer(found.map(|(_, keyspace)| Arc::clone(keyspace)).collect())
+        self.cluster_response(found.map(|(_, keyspace)| Arc::clone(keyspace)).collect())
     }
 
     /// Changes the lifecycle state of a keyspace.
@@ -187,7 +188,7 @@ impl Scheduler {
         now: Now,
         id: u32,
         state: KeyspaceState,
-    ) -> Result<Answer<Arc<Keyspace>>> {
+    ) -> Result<Response<Arc<Keyspace>>> {
         let known = self.keyspace_by_id(id)?;
         if known.value.state == state {
             return Ok(known);
@@ -210,18 +211,20 @@ impl Scheduler {
 
 fn check_name(name: &str) -> Result<()> {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    let why = match name {
+    let reason = match name {
         DEFAULT => "is reserved".to_owned(),
         _ if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) => return Ok(()),
         _ => format!("should consist of 1 to {NAME_BYTES_MAX} letters, digits, - or _"),
     };
     let shown: String = name.chars().take(NAME_BYTES_MAX + 1).collect();
-    Err(Error::invalid(format!("illegal keyspace name {shown:?}, it {why}")))
+    Err(Error::invalid(format!("illegal keyspace name {shown:?}, it {reason}")))
 }
 
 fn check_config(config: &BTreeMap<String, String>) -> Result<()> {
-    let own = OWN_GC.iter().find(|(name, value)| config.get(*name).is_some_and(|is| is == value));
-    if let Some((name, value)) = own {
+    let unsupported = KEYSPACE_LEVEL_GC
+        .iter()
+        .find(|(name, value)| config.get(*name).is_some_and(|is| is == value));
+    if let Some((name, value)) = unsupported {
         return Err(Error::invalid(format!(
             "keyspace-level GC is not supported: remove {name} = {value} from the keyspace config"
         )));
@@ -252,63 +255,71 @@ mod tests {
     }
 
     fn create(scheduler: &mut Scheduler, name: &str, id: Option<u32>) -> Result<u32> {
-        let made = scheduler.create_keyspace(NOW, name, id, BTreeMap::new())?;
-        assert_eq!(made.after, scheduler.position(), "the response should depend on the new keyspace's record");
-        Ok(made.value.id)
+        let created = scheduler.create_keyspace(NOW, name, id, BTreeMap::new())?;
+        assert_eq!(
+            created.after,
+            scheduler.position(),
+            "the response should depend on the new keyspace's record"
+        );
+        Ok(created.value.id)
     }
 
     #[test]
-    fn nothing_is_recorded_before_all_programs_can_read_it() {
+    fn create_requires_feature_level() {
         let mut scheduler = cluster();
         let position = scheduler.position();
         let error = create(&mut scheduler, "a", None).unwrap_err();
         assert!(error.to_string().contains("`tinykv level raise`"), "{error}");
         assert_eq!(scheduler.position(), position);
         assert_eq!(scheduler.keyspace("DEFAULT").unwrap().value.id, 0);
-        scheduler.reach_level(Keyspace::RECORDED_SINCE);
+        scheduler.advance_level(Keyspace::RECORDED_SINCE);
         assert_eq!(create(&mut scheduler, "a", None).unwrap(), 1);
     }
 
     #[test]
-    fn names_and_ids_are_given_once_and_outlive_a_restart() {
+    fn names_and_ids_stay_unique_across_restart() {
         let mut scheduler = cluster();
-        scheduler.reach_level(Keyspace::RECORDED_SINCE);
+        scheduler.advance_level(Keyspace::RECORDED_SINCE);
         assert_eq!(create(&mut scheduler, "a", None).unwrap(), 1);
         assert_eq!(create(&mut scheduler, "b", Some(ID_MAX)).unwrap(), ID_MAX);
-        assert_eq!(create(&mut scheduler, "c", None).unwrap(), 2, "should use the lowest free id once ID_MAX is taken");
+        assert_eq!(
+            create(&mut scheduler, "c", None).unwrap(),
+            2,
+            "should use the lowest free id once ID_MAX is taken"
+        );
         let config = BTreeMap::from([("k".to_owned(), "v".to_owned())]);
         let _ = scheduler.create_keyspace(NOW, "d", None, config).unwrap();
         let _ = scheduler.set_keyspace_state(NOW, 1, KeyspaceState::Disabled).unwrap();
         let _ = scheduler.set_keyspace_state(NOW, 1, KeyspaceState::Archived).unwrap();
 
         let all = scheduler.all_keyspaces(0, 0).value;
-        let mut again = Scheduler::recover(scheduler.snapshot(), scheduler.position()).unwrap();
-        assert_eq!(again.all_keyspaces(0, 0).value, all);
-        assert_eq!(again.all_keyspaces(2, 1).value, all[2..3]);
+        let mut restarted = Scheduler::recover(scheduler.snapshot(), scheduler.position()).unwrap();
+        assert_eq!(restarted.all_keyspaces(0, 0).value, all);
+        assert_eq!(restarted.all_keyspaces(2, 1).value, all[2..3]);
         for (name, id) in [("a", None), ("a", Some(9)), ("new", Some(1)), ("new", Some(ID_MAX))] {
-            let refused = create(&mut again, name, id);
-            assert!(matches!(refused, Err(Error::KeyspaceExists)), "{name} {id:?} {refused:?}");
+            let rejected = create(&mut restarted, name, id);
+            assert!(matches!(rejected, Err(Error::KeyspaceExists)), "{name} {id:?} {rejected:?}");
         }
-        let back = again.set_keyspace_state(NOW, 1, KeyspaceState::Enabled);
+        let back = restarted.set_keyspace_state(NOW, 1, KeyspaceState::Enabled);
         assert!(matches!(back, Err(Error::Invalid { .. })), "{back:?}");
     }
 
     #[test]
-    fn what_can_not_be_is_refused() {
+    fn invalid_keyspace_requests_are_rejected() {
         let mut scheduler = cluster();
-        scheduler.reach_level(Keyspace::RECORDED_SINCE);
+        scheduler.advance_level(Keyspace::RECORDED_SINCE);
         let long = "x".repeat(NAME_BYTES_MAX + 1);
         for (name, id) in
             [("", None), ("a b", None), (&long[..], None), ("DEFAULT", None), ("a", Some(0))]
         {
-            let refused = create(&mut scheduler, name, id);
-            assert!(matches!(refused, Err(Error::Invalid { .. })), "{name} {id:?} {refused:?}");
+            let rejected = create(&mut scheduler, name, id);
+            assert!(matches!(rejected, Err(Error::Invalid { .. })), "{name} {id:?} {rejected:?}");
         }
         let large = "v".repeat(KEYSPACE_CONFIG_BYTES_MAX);
-        for (name, value) in [OWN_GC[0], OWN_GC[1], ("k", &large[..])] {
+        for (name, value) in [KEYSPACE_LEVEL_GC[0], KEYSPACE_LEVEL_GC[1], ("k", &large[..])] {
             let config = BTreeMap::from([(name.to_owned(), value.to_owned())]);
-            let refused = scheduler.create_keyspace(NOW, "a", None, config);
-            assert!(matches!(refused, Err(Error::Invalid { .. })), "{name} {refused:?}");
+            let rejected = scheduler.create_keyspace(NOW, "a", None, config);
+            assert!(matches!(rejected, Err(Error::Invalid { .. })), "{name} {rejected:?}");
         }
         let disabled = scheduler.set_keyspace_state(NOW, 0, KeyspaceState::Disabled);
         assert!(matches!(disabled, Err(Error::Invalid { .. })), "{disabled:?}");

@@ -7,7 +7,7 @@
 
 use types::{FeatureLevel, StoreId};
 
-use crate::{Answer, Error, Record, Result, Scheduler, StoreState};
+use crate::{Error, Record, Response, Result, Scheduler, StoreState};
 
 /// The cluster's feature level and the level that each store supports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,13 +28,14 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn levels(&self) -> Result<Answer<Levels>> {
+    pub fn levels(&self) -> Result<Response<Levels>> {
         self.cluster.check_bootstrapped()?;
         let stores = self.cluster.stores.values();
         let stores = stores.filter(|known| known.store.state != StoreState::Tombstone);
-        let stores = stores.map(|known| (known.store.id, known.store.address.clone(), known.knows));
+        let stores = stores
+            .map(|known| (known.store.id, known.store.address.clone(), known.supported_level));
         let levels = Levels { cluster: self.cluster.level, stores: stores.collect() };
-        Ok(self.cluster_answer(levels))
+        Ok(self.cluster_response(levels))
     }
 
     /// Irreversibly raises the cluster's feature level. Does nothing if the cluster is already at
@@ -43,26 +44,29 @@ impl Scheduler {
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, `LevelNotSupported` if any store does not
     /// support the level, and `Invalid` if this scheduler does not.
-    pub fn raise_level(&mut self, level: FeatureLevel) -> Result<Answer<()>> {
+    pub fn raise_level(&mut self, level: FeatureLevel) -> Result<Response<()>> {
         let stores = self.levels()?.value.stores;
         if FeatureLevel::NEWEST < level {
             let newest = FeatureLevel::NEWEST;
-            let detail = format!("cannot raise the feature level to {level}: this scheduler supports levels up to {newest}");
+            let detail = format!(
+                "cannot raise the feature level to {level}: this scheduler supports levels up to \
+                 {newest}"
+            );
             return Err(Error::invalid(detail));
         }
-        let too_old = stores.into_iter().filter(|(_, _, knows)| *knows < level);
+        let too_old = stores.into_iter().filter(|(_, _, supported_level)| *supported_level < level);
         let too_old: Vec<(StoreId, String)> =
             too_old.map(|(id, address, _)| (id, address)).collect();
         if self.cluster.level < level && !too_old.is_empty() {
-            return Err(Error::LevelNotKnown { level, stores: too_old });
+            return Err(Error::LevelNotSupported { level, stores: too_old });
         }
-        self.reach_level(level);
-        Ok(self.cluster_answer(()))
+        self.advance_level(level);
+        Ok(self.cluster_response(()))
     }
 
     /// Raises the cluster's feature level without checking the stores, capped at the highest level
     /// this scheduler supports. Never lowers it.
-    pub(crate) fn reach_level(&mut self, level: FeatureLevel) {
+    pub(crate) fn advance_level(&mut self, level: FeatureLevel) {
         let level = level.min(FeatureLevel::NEWEST);
         if self.cluster.level < level {
             self.commit(Record::LevelRaised(level));
@@ -70,8 +74,16 @@ impl Scheduler {
     }
 
     /// Rejects a store that does not support the cluster's feature level.
-    pub(crate) fn check_program(&self, id: StoreId, knows: FeatureLevel) -> Result<()> {
+    pub(crate) fn check_supported_level(
+        &self,
+        id: StoreId,
+        supported_level: FeatureLevel,
+    ) -> Result<()> {
         let level = self.cluster.level;
-        if knows < level { Err(Error::ProgramTooOld { id, knows, level }) } else { Ok(()) }
+        if supported_level < level {
+            Err(Error::StoreTooOld { id, supported_level, level })
+        } else {
+            Ok(())
+        }
     }
 }

@@ -64,10 +64,10 @@ mod filter;
 mod gc_state;
 pub mod group;
 mod id_alloc;
+mod id_tso_recovery;
 mod join;
 mod keyspace;
 mod last_backup;
-mod learning;
 mod level;
 mod mutants;
 mod operator;
@@ -79,7 +79,7 @@ mod scheduler;
 mod shell;
 mod split;
 pub mod storage;
-mod store_life;
+mod store_lifecycle;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod tso;
@@ -91,22 +91,22 @@ pub use cluster::{
 };
 pub use config::{ChangeStyle, ScheduleConfig};
 pub use error::{Error, Result};
-pub use filter::Refusal;
-pub use gc_state::{Advanced, GcState};
+pub use filter::FilterReason;
+pub use gc_state::{GcState, SafePointAdvance};
 pub use group::Member;
 pub use id_alloc::IdBatch;
-pub use join::{Found, Joined, Joining, There};
+pub use id_tso_recovery::RecoveryOutcome;
+pub use join::{JoinOutcome, JoinRequest, ProbeResult, Responder};
 pub use keyspace::Keyspace;
-pub use learning::Lesson;
 pub use level::Levels;
 pub use mutants::{MUTANTS, MUTANTS_WITH_STORES};
 pub use operator::{
-    Change, Instruction, OperatorInfo, Order, PeerChange, PeerChangeKind, Status, Step,
+    Change, DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, Status, Step,
 };
 pub use record::Record;
 pub use safe_point::ServiceSafePoint;
 pub use scheduler::Scheduler;
-pub use shell::{Carrier, Leadership, Options, SchedulerHandle, create, create_joining, exists};
+pub use shell::{Leadership, Options, SchedulerHandle, Transport, create, create_joining, exists};
 pub use split::SplitIds;
 pub use tso::Correction;
 pub use types::KeyspaceState;
@@ -127,7 +127,7 @@ pub struct LogPosition(pub u64);
 /// A response, with the log position that must be durable before the response is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use = "a response must not be sent until the log is durable up to `after`"]
-pub struct Answer<T> {
+pub struct Response<T> {
     /// The response payload.
     pub value: T,
     /// The log position that must be durable before `value` is sent.

@@ -13,7 +13,10 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("operators_ignore_the_epoch", "an operator continues after an unrelated region epoch change"),
     ("overlapped_regions_stay", "an overlapped region stays in the region tree"),
     ("pending_peers_count", "a learner is promoted before it has caught up"),
-    ("removals_ignore_health", "an over-replicated region loses a healthy peer instead of a down one"),
+    (
+        "removals_ignore_health",
+        "an over-replicated region loses a healthy peer instead of a down one",
+    ),
     ("removals_ignore_the_majority", "removing a peer costs the region its quorum"),
     ("several_operators_for_a_region", "two operators run on the same region"),
     ("silence_is_death", "a store is drained after missing two heartbeats"),
@@ -22,7 +25,10 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("stores_are_buried_alive", "a store becomes a tombstone while it still has peers"),
     ("the_dead_are_offered_leaders", "leadership is transferred to a store that has just failed"),
     ("the_old_goes_before_the_new_comes", "a region is under-replicated while a peer is moved"),
-    ("what_is_under_way_counts_nothing", "running operators are ignored, so an empty store receives every new peer"),
+    (
+        "what_is_under_way_counts_nothing",
+        "running operators are ignored, so an empty store receives every new peer",
+    ),
 ];
 
 /// Registration and scheduler replication mutants. Detecting them requires real stores and several
@@ -34,12 +40,27 @@ pub const MUTANTS_WITH_STORES: &[(&str, &str)] = &[
         "a new leader serves requests before applying all committed records",
     ),
     ("a_new_leader_goes_on_within_the_window", "two leaders allocate the same ids"),
-    ("answers_without_a_lease", "a deposed leader allocates timestamps below those of the new leader"),
+    (
+        "answers_without_a_lease",
+        "a deposed leader allocates timestamps below those of the new leader",
+    ),
     ("checkpoints_run_ahead", "an on-disk snapshot contains records that are never committed"),
-    ("copies_run_beside_their_stores", "a copy of a data directory registers while the original store is running"),
+    (
+        "copies_run_beside_their_stores",
+        "a copy of a data directory registers while the original store is running",
+    ),
     ("lost_disks_change_nobody", "a member that lost its disk votes under its old id"),
-    ("old_data_have_a_place", "a store rejoins with a stale data directory that lacks acknowledged writes"),
-    ("stores_are_not_asked", "a restored scheduler allocates ids and timestamps that are already in use"),
+    (
+        "old_data_have_a_place",
+        "a store rejoins with a stale data directory that lacks acknowledged writes",
+    ),
+    (
+        "stores_are_not_asked",
+        "a restored scheduler allocates ids and timestamps that are already in use",
+    ),
     ("timestamps_are_not_learned", "a scheduler with a stale log repeats timestamps"),
-    ("timestamps_jump_with_the_clock", "a clock correction makes locks expire too early or too late"),
+    (
+        "timestamps_jump_with_the_clock",
+        "a clock correction makes locks expire too early or too late",
+    ),
 ];

@@ -14,11 +14,11 @@ use runtime::Rng;
 use types::{Bytes, PeerId, RegionId, StoreId, limits, marks::mutant};
 
 use crate::{
-    Answer, Error, LogPosition, OperatorInfo, Order, Record, Result, ScheduleConfig, Scheduler,
-    Status, Store, StoreState,
+    DispatchedStep, Error, LogPosition, OperatorInfo, Record, Response, Result, ScheduleConfig,
+    Scheduler, Status, Store, StoreState,
     balance::{balance_leader, balance_region},
     checker,
-    cluster::{Health, KnownStore, Picture},
+    cluster::{ClusterView, Health, KnownStore},
     operator::{Cause, Change, Class, Draft, Operator, Operators, Plan, Priority, build},
 };
 
@@ -42,25 +42,27 @@ pub(crate) struct Placement {
     next_bury: Duration,
     /// The key at which the next patrol resumes.
     cursor: Bytes,
-    leader_pace: Pace,
-    region_pace: Pace,
+    leader_backoff: Backoff,
+    region_backoff: Backoff,
 }
 
 /// The interval between balancer runs, which grows exponentially while the balancer finds nothing
 /// to move.
 #[derive(Clone, Copy, Debug, Default)]
-struct Pace {
+struct Backoff {
     interval: Duration,
     next: Duration,
 }
 
-impl Pace {
-    const LONGEST: Duration = Duration::from_secs(5);
+impl Backoff {
+    const MAX_INTERVAL: Duration = Duration::from_secs(5);
 
-    fn tried(&mut self, now: Duration, has_found: bool) {
-        self.interval = match has_found {
+    fn record_attempt(&mut self, now: Duration, found_move: bool) {
+        self.interval = match found_move {
             true => Duration::ZERO,
-            false => (self.interval.max(limits::PATROL_INTERVAL) * 13 / 10).min(Pace::LONGEST),
+            false => {
+                (self.interval.max(limits::PATROL_INTERVAL) * 13 / 10).min(Backoff::MAX_INTERVAL)
+            }
         };
         self.next = now + self.interval;
     }
@@ -77,8 +79,8 @@ impl Placement {
             next_patrol: Duration::ZERO,
             next_bury: Duration::ZERO,
             cursor: Bytes::new(),
-            leader_pace: Pace::default(),
-            region_pace: Pace::default(),
+            leader_backoff: Backoff::default(),
+            region_backoff: Backoff::default(),
         }
     }
 
@@ -87,7 +89,7 @@ impl Placement {
     }
 
     /// Makes the next patrol check for empty offline stores.
-    pub(crate) fn look_for_empty_stores(&mut self) {
+    pub(crate) fn request_bury_check(&mut self) {
         self.next_bury = self.now;
     }
 }
@@ -112,9 +114,9 @@ impl Scheduler {
     /// Takes the operator steps to push to region leaders without waiting for a heartbeat. The
     /// caller must call this after each [`tick`](Scheduler::tick) and send each step to the
     /// leader's store. Delivery may fail, since unfinished steps are sent again.
-    pub fn take_orders(&mut self) -> Answer<Vec<Order>> {
-        let outbox = self.placement.operators.take_orders();
-        Answer { value: outbox.orders.into_values().collect(), after: outbox.after }
+    pub fn take_dispatched_steps(&mut self) -> Response<Vec<DispatchedStep>> {
+        let outbox = self.placement.operators.take_steps();
+        Response { value: outbox.steps.into_values().collect(), after: outbox.after }
     }
 
     /// Returns the region's running operator, or one that finished within
@@ -123,18 +125,18 @@ impl Scheduler {
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `OperatorNotFound` if there is no such
     /// operator.
-    pub fn operator(&self, region: RegionId) -> Result<Answer<OperatorInfo>> {
+    pub fn operator(&self, region: RegionId) -> Result<Response<OperatorInfo>> {
         self.cluster.check_bootstrapped()?;
         let info = self.placement.operators.info(region);
         let value = info.ok_or(Error::OperatorNotFound { region })?;
-        Ok(Answer { value, after: LogPosition::default() })
+        Ok(Response { value, after: LogPosition::default() })
     }
 
     /// Returns all running operators, ordered by region id.
-    pub fn operators(&self) -> Answer<Vec<OperatorInfo>> {
+    pub fn operators(&self) -> Response<Vec<OperatorInfo>> {
         let running = self.placement.operators.running();
         let value = running.filter_map(|operator| self.placement.operators.info(operator.region));
-        Answer { value: value.collect(), after: LogPosition::default() }
+        Response { value: value.collect(), after: LogPosition::default() }
     }
 
     /// Adds an admin operator for a region, replacing any lower-priority operator that is running
@@ -144,7 +146,7 @@ impl Scheduler {
     /// Returns `NotBootstrapped` before bootstrap, and `KeyTooLarge` if a split key is too large.
     /// Returns `Invalid` if the region does not exist, the change does not apply to it, or it
     /// already has an operator of equal or higher priority.
-    pub fn add_operator(&mut self, region: RegionId, change: Change) -> Result<Answer<()>> {
+    pub fn add_operator(&mut self, region: RegionId, change: Change) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
         if self.cluster.regions.get(region).is_none() {
             return Err(Error::invalid(format!("region {region} not found")));
@@ -163,19 +165,24 @@ impl Scheduler {
         };
         let (cause, priority) = (Cause::Admin, Priority::High);
         let plan = Plan { region, desc, cause, priority, change };
-        if !self.placement.operators.may_begin(region, priority) {
+        if !self.placement.operators.can_start(region, priority) {
             return Err(Error::invalid(format!(
-                "cannot add operator {desc}: region {region} already has an operator of equal or higher priority"
+                "cannot add operator {desc}: region {region} already has an operator of equal or \
+                 higher priority"
             )));
         }
-        if !self.carry_out(&plan) {
-            return Err(Error::invalid(format!("cannot add operator {desc}: the change cannot be applied to region {region}")));
+        if !self.start_operator(&plan) {
+            return Err(Error::invalid(format!(
+                "cannot add operator {desc}: the change cannot be applied to region {region}"
+            )));
         }
         // The first step is checked immediately, so the operator may already be cancelled, for
         // example because the target store does not exist.
         match self.placement.operators.info(region).map(|info| info.status) {
-            Some(Status::Canceled(why)) => Err(Error::invalid(format!("operator for region {region} was cancelled: {why}"))),
-            _ => Ok(Answer { value: (), after: LogPosition::default() }),
+            Some(Status::Canceled(reason)) => {
+                Err(Error::invalid(format!("operator for region {region} was cancelled: {reason}")))
+            }
+            _ => Ok(Response { value: (), after: LogPosition::default() }),
         }
     }
 
@@ -185,10 +192,10 @@ impl Scheduler {
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `OperatorNotFound` if the region has no
     /// running operator.
-    pub fn cancel_operator(&mut self, region: RegionId) -> Result<Answer<()>> {
+    pub fn cancel_operator(&mut self, region: RegionId) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
         match self.placement.operators.cancel(region, self.placement.now) {
-            true => Ok(Answer { value: (), after: LogPosition::default() }),
+            true => Ok(Response { value: (), after: LogPosition::default() }),
             false => Err(Error::OperatorNotFound { region }),
         }
     }
@@ -197,13 +204,16 @@ impl Scheduler {
         self.cluster.health(&self.placement.config, self.placement.now)
     }
 
-    pub(crate) fn picture(&self) -> Picture<'_> {
-        Picture::new(&self.cluster, &self.placement.operators, self.health())
+    pub(crate) fn view(&self) -> ClusterView<'_> {
+        ClusterView::new(&self.cluster, &self.placement.operators, self.health())
     }
 
     /// Returns the operator step to send in a region's heartbeat response, and the log position
     /// that must be durable first.
-    pub(crate) fn next_order(&mut self, region: RegionId) -> Option<(Order, LogPosition)> {
+    pub(crate) fn dispatch_step(
+        &mut self,
+        region: RegionId,
+    ) -> Option<(DispatchedStep, LogPosition)> {
         let Placement { config, now, operators, .. } = &mut self.placement;
         // Fast path: most regions have no operator.
         operators.get(region)?;
@@ -215,12 +225,12 @@ impl Scheduler {
     /// call are treated as last seen at that time.
     pub(crate) fn set_placement_time(&mut self, now: Duration) {
         self.placement.now = now;
-        if self.cluster.began.is_none() {
-            self.cluster.began = Some(now);
-            self.cluster.regions.begin_time(now);
+        if self.cluster.started_at.is_none() {
+            self.cluster.started_at = Some(now);
+            self.cluster.regions.init_heartbeat_times(now);
         }
         for known in self.cluster.stores.values_mut() {
-            known.heard.get_or_insert(now);
+            known.last_seen.get_or_insert(now);
         }
     }
 
@@ -248,9 +258,9 @@ impl Scheduler {
     }
 
     /// Returns whether `prepare_timeout` has elapsed since startup.
-    fn has_waited(&self) -> bool {
+    fn prepare_timed_out(&self) -> bool {
         let now = self.placement.now;
-        let since_start = now.saturating_sub(self.cluster.began.unwrap_or(now));
+        let since_start = now.saturating_sub(self.cluster.started_at.unwrap_or(now));
         self.placement.config.prepare_timeout <= since_start
     }
 
@@ -261,15 +271,15 @@ impl Scheduler {
             return true;
         }
         let regions = &self.cluster.regions;
-        let most = |reported: u64, all: u64| 4 * all <= 5 * reported;
-        let has_most = |(id, known): (&StoreId, &KnownStore)| {
+        let is_enough = |reported: u64, all: u64| 4 * all <= 5 * reported;
+        let store_is_prepared = |(id, known): (&StoreId, &KnownStore)| {
             known.store.state != StoreState::Up
-                || most(regions.reported_of(*id), regions.of_store(*id).regions)
+                || is_enough(regions.reported_of(*id), regions.of_store(*id).regions)
         };
-        let is_prepared = self.has_waited()
+        let is_prepared = self.prepare_timed_out()
             || (regions.reported() > 0
-                && most(regions.reported() as u64, regions.len() as u64)
-                && self.cluster.stores.iter().all(has_most));
+                && is_enough(regions.reported() as u64, regions.len() as u64)
+                && self.cluster.stores.iter().all(store_is_prepared));
         self.placement.is_prepared = is_prepared;
         is_prepared
     }
@@ -278,36 +288,36 @@ impl Scheduler {
     fn patrol(&mut self) {
         let mut plans = Vec::new();
         let mut next = None;
-        let share = (self.cluster.regions.len() / limits::PATROL_STEPS)
+        let batch_size = (self.cluster.regions.len() / limits::PATROL_STEPS)
             .clamp(limits::PATROL_REGIONS, limits::PATROL_REGIONS_MAX);
         {
-            let picture = self.picture();
+            let view = self.view();
             let from = self.cluster.regions.starting_at(&self.placement.cursor);
-            for (looked_at, (region, reported_at)) in from.enumerate() {
-                if looked_at == share {
+            for (scanned, (region, reported_at)) in from.enumerate() {
+                if scanned == batch_size {
                     next = Some(region.region.range.start.clone());
                     break;
                 }
-                if !picture.has_operator(region.region.id)
-                    && picture.is_workable_since(region, reported_at)
+                if !view.has_operator(region.region.id)
+                    && view.is_schedulable_since(region, reported_at)
                 {
-                    plans.extend(checker::check_workable(&picture, region));
+                    plans.extend(checker::check_schedulable(&view, region));
                 }
             }
         }
         self.placement.cursor = next.unwrap_or_default();
         for planned in plans {
-            if !self.has_room_for(Class::Repair) {
+            if !self.has_capacity_for(Class::Repair) {
                 break;
             }
             // Check again, because operators started earlier in this loop have changed the store
             // loads.
             let plan = {
                 let region = self.cluster.regions.get(planned.region);
-                region.and_then(|region| checker::check(&self.picture(), region))
+                region.and_then(|region| checker::check(&self.view(), region))
             };
             if let Some(plan) = plan {
-                self.carry_out(&plan);
+                self.start_operator(&plan);
             }
         }
     }
@@ -316,75 +326,75 @@ impl Scheduler {
         let (now, regions) = (self.placement.now, &self.cluster.regions);
         // A region's size is unknown until its first heartbeat, which makes its stores appear
         // emptier than they are.
-        if regions.reported() < regions.len() && !self.has_waited() {
+        if regions.reported() < regions.len() && !self.prepare_timed_out() {
             return;
         }
-        if self.placement.leader_pace.next <= now {
-            let has_found = self.begin_moves(Class::MoveLeaders);
-            self.placement.leader_pace.tried(now, has_found);
+        if self.placement.leader_backoff.next <= now {
+            let found_move = self.run_balancer(Class::MoveLeaders);
+            self.placement.leader_backoff.record_attempt(now, found_move);
         }
-        if self.placement.region_pace.next <= now {
-            let has_found = self.begin_moves(Class::MovePeers);
-            self.placement.region_pace.tried(now, has_found);
+        if self.placement.region_backoff.next <= now {
+            let found_move = self.run_balancer(Class::MovePeers);
+            self.placement.region_backoff.record_attempt(now, found_move);
         }
     }
 
     /// Runs a balancer and starts operators for the moves it finds. Returns whether any operator
     /// was started.
-    fn begin_moves(&mut self, class: Class) -> bool {
-        let mut begun = 0;
-        while begun < MOVES_PER_TICK && self.has_room_for(class) {
+    fn run_balancer(&mut self, class: Class) -> bool {
+        let mut started = 0;
+        while started < MOVES_PER_TICK && self.has_capacity_for(class) {
             let mut rng = self.placement.rng.clone();
             let plan = match class {
-                Class::MoveLeaders => balance_leader(&self.picture(), &mut rng),
-                Class::MovePeers => balance_region(&self.picture(), &mut rng),
+                Class::MoveLeaders => balance_leader(&self.view(), &mut rng),
+                Class::MovePeers => balance_region(&self.view(), &mut rng),
                 Class::Repair | Class::Admin => unreachable!("not a balancer operator class"),
             };
             self.placement.rng = rng;
             match plan {
-                Some(plan) if self.carry_out(&plan) => begun += 1,
+                Some(plan) if self.start_operator(&plan) => started += 1,
                 _ => break,
             }
         }
-        begun > 0
+        started > 0
     }
 
-    fn has_room_for(&self, class: Class) -> bool {
-        self.placement.operators.has_room_for(class, &self.placement.config)
+    fn has_capacity_for(&self, class: Class) -> bool {
+        self.placement.operators.has_capacity_for(class, &self.placement.config)
     }
 
     /// Builds an operator from a plan and starts it. Returns whether it was started.
-    fn carry_out(&mut self, plan: &Plan) -> bool {
+    fn start_operator(&mut self, plan: &Plan) -> bool {
         let Some(region) = self.cluster.regions.get(plan.region).cloned() else { return false };
-        if !self.placement.operators.may_begin(plan.region, plan.priority) {
+        if !self.placement.operators.can_start(plan.region, plan.priority) {
             return false;
         }
-        let (mut new, mut rests_on) = (PeerId(0), LogPosition::default());
+        let (mut new, mut depends_on) = (PeerId(0), LogPosition::default());
         if plan.needs_id(&region) {
-            let Ok(Answer { value, after }) = self.alloc_id(1) else { return false };
-            (new, rests_on) = (PeerId(value.first), after);
+            let Ok(Response { value, after }) = self.alloc_id(1) else { return false };
+            (new, depends_on) = (PeerId(value.first), after);
         }
         if mutant!("ids_before_they_are_durable") {
-            rests_on = LogPosition::default();
+            depends_on = LogPosition::default();
         }
-        let Some(steps) = build(plan, &region, &self.picture(), new) else { return false };
+        let Some(steps) = build(plan, &region, &self.view(), new) else { return false };
         let now = self.placement.now;
-        let draft = Draft { steps, rests_on };
+        let draft = Draft { steps, depends_on };
         let operator = Operator::new(plan, draft, region.region.epoch, now);
         let Placement { config, operators, .. } = &mut self.placement;
-        operators.begin(operator, &region, &self.cluster.health(config, now), now);
+        operators.start(operator, &region, &self.cluster.health(config, now), now);
         true
     }
 
     /// Turns offline stores that have no peers left into tombstones.
     fn bury_empty_stores(&mut self) {
-        let picture = self.picture();
+        let view = self.view();
         let leaving: Vec<Store> = self
             .cluster
             .stores
             .values()
             .filter(|known| known.store.state == StoreState::Offline)
-            .filter(|known| is_empty(&picture, known) || mutant!("stores_are_buried_alive"))
+            .filter(|known| is_empty(&view, known) || mutant!("stores_are_buried_alive"))
             .map(|known| known.store.clone())
             .collect();
         // If the region tree has gaps, an offline store may hold a region that has not been
@@ -400,12 +410,12 @@ impl Scheduler {
 
 /// Returns whether a store has no peers and no operator is adding one. The store's own heartbeat
 /// must also report zero regions, unless the store is disconnected.
-fn is_empty(picture: &Picture<'_>, known: &KnownStore) -> bool {
+fn is_empty(view: &ClusterView<'_>, known: &KnownStore) -> bool {
     let id = known.store.id;
-    let says_so = known.stats.as_ref().is_some_and(|stats| stats.region_count == 0);
-    picture.regions.of_store(id).regions == 0
-        && picture.load(id).adding == 0
-        && (says_so || picture.health.is_silent(id))
+    let reports_empty = known.stats.as_ref().is_some_and(|stats| stats.region_count == 0);
+    view.regions.of_store(id).regions == 0
+        && view.load(id).adding == 0
+        && (reports_empty || view.health.is_heartbeat_overdue(id))
 }
 
 #[cfg(test)]
@@ -416,7 +426,7 @@ mod tests {
     use crate::{Now, RegionInfo, StoreStats};
 
     #[test]
-    fn what_one_of_many_regions_has_lost_is_noticed_soon() {
+    fn patrol_finds_missing_replica_among_many_regions() {
         const REGIONS: u64 = 20_000;
         let mut scheduler = Scheduler::new(ClusterId(1), ApiMode::V1);
         let store = |id| Store { id: StoreId(id), address: format!("{id}:1"), ..Store::default() };
@@ -445,11 +455,11 @@ mod tests {
             let report = RegionInfo { region, leader, ..RegionInfo::default() };
             let _ = scheduler.region_heartbeat(report).unwrap();
         }
-        let begun = (0..=8_200).step_by(100).find(|&ms| {
+        let started = (0..=8_200).step_by(100).find(|&ms| {
             scheduler.tick(now(ms));
-            let begun = scheduler.operator(RegionId(REGIONS));
-            begun.is_ok_and(|operator| operator.value.desc == "make-up-replica")
+            let started = scheduler.operator(RegionId(REGIONS));
+            started.is_ok_and(|operator| operator.value.desc == "make-up-replica")
         });
-        assert!(begun.is_some(), "the patrol should reach the last region within eight seconds");
+        assert!(started.is_some(), "the patrol should reach the last region within eight seconds");
     }
 }

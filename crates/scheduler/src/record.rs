@@ -3,7 +3,7 @@
 //! The state is rebuilt by applying records to an empty state
 //! ([`Scheduler::recover`](crate::Scheduler::recover)). A snapshot is a compacted sequence of
 //! records that produces the same state, so the log and snapshots share one encoding. The encoding
-//! is described in docs/formats.md and pinned by the golden tests below.
+//! is described in docs/internals/formats.md and pinned by the golden tests below.
 
 use types::{
     ApiMode, Bytes, ClusterId, FeatureLevel, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region,
@@ -43,7 +43,7 @@ pub enum Record {
     /// Replaces the cluster configuration.
     ConfigPut(ClusterConfig),
     /// Pins the key mode (raw or transactional), as determined by the first write.
-    KeyModeLatched(KeyMode),
+    KeyModePinned(KeyMode),
     /// Extends the id window. Ids below `end` may have been allocated.
     IdWindow {
         /// The exclusive end of the window.
@@ -72,7 +72,7 @@ pub enum Record {
         service: Bytes,
     },
     /// Purges a tombstone store's metadata, keeping only its id.
-    StoreForgotten {
+    StorePurged {
         /// The id of the purged store.
         store: StoreId,
     },
@@ -96,7 +96,7 @@ pub enum Record {
         number: u64,
     },
     /// Records that the TSO has caught up with a forward jump of the wall clock.
-    ClockFollowed(Correction),
+    ClockCorrected(Correction),
     /// Adds a scheduler member or updates its address.
     MemberPut(Member),
     /// Removes a scheduler member. Its id is never reused.
@@ -126,7 +126,7 @@ impl Record {
             Record::ConfigPut(config) => {
                 out.u8(5).u32(config.max_peer_count);
             }
-            Record::KeyModeLatched(mode) => {
+            Record::KeyModePinned(mode) => {
                 out.u8(6).u8(key_mode_to_byte(*mode));
             }
             Record::IdWindow { end } => {
@@ -144,7 +144,7 @@ impl Record {
             Record::ServiceSafePointRemoved { service } => {
                 out.u8(11).bytes(service);
             }
-            Record::StoreForgotten { store } => {
+            Record::StorePurged { store } => {
                 out.u8(12).u64(store.0);
             }
             Record::SettingPut { name, value } => {
@@ -156,7 +156,7 @@ impl Record {
             Record::StoreIncarnation { store, counter, number } => {
                 out.u8(15).u64(store.0).u64(*counter).u64(*number);
             }
-            Record::ClockFollowed(Correction { time_ms, clock_ms }) => {
+            Record::ClockCorrected(Correction { time_ms, clock_ms }) => {
                 out.u8(16).u64(*time_ms).u64(*clock_ms);
             }
             Record::MemberPut(Member { id, name, address }) => {
@@ -190,7 +190,7 @@ impl Record {
                 Record::RegionPut { region, leader }
             }
             5 => Record::ConfigPut(ClusterConfig { max_peer_count: bytes.u32()? }),
-            6 => Record::KeyModeLatched(key_mode_from_byte(bytes.u8()?)?),
+            6 => Record::KeyModePinned(key_mode_from_byte(bytes.u8()?)?),
             7 => Record::IdWindow { end: bytes.u64()? },
             8 => Record::TsoWindow { end_ms: bytes.u64()? },
             9 => Record::GcSafePoint(TimeStamp(bytes.u64()?)),
@@ -200,7 +200,7 @@ impl Record {
                 expires_at: bytes.u64()?,
             },
             11 => Record::ServiceSafePointRemoved { service: bytes.owned()? },
-            12 => Record::StoreForgotten { store: StoreId(bytes.u64()?) },
+            12 => Record::StorePurged { store: StoreId(bytes.u64()?) },
             13 => Record::SettingPut { name: bytes.text()?, value: bytes.text()? },
             14 => match FeatureLevel(bytes.u32()?) {
                 level if level <= FeatureLevel::NEWEST => Record::LevelRaised(level),
@@ -212,7 +212,7 @@ impl Record {
                 number: bytes.u64()?,
             },
             16 => {
-                Record::ClockFollowed(Correction { time_ms: bytes.u64()?, clock_ms: bytes.u64()? })
+                Record::ClockCorrected(Correction { time_ms: bytes.u64()?, clock_ms: bytes.u64()? })
             }
             17 => Record::MemberPut(Member {
                 id: bytes.u64()?,
@@ -343,21 +343,23 @@ mod tests {
             (Record::ApiModeChosen(ApiMode::V2), "14 02"),
             (
                 Record::StorePut(store()),
-                "03 0000000000000001 01 ffffffffffffffff 00000003 'h:1' 00000001 '8' 00000001 'g' 00000001 'p' \
-                 00000001 's' 00000001 'd' 00000001 00000001 'k' 00000001 'v'",
+                "03 0000000000000001 01 ffffffffffffffff 00000003 'h:1' 00000001 '8' 00000001 'g' \
+                 00000001 'p' 00000001 's' 00000001 'd' 00000001 00000001 'k' 00000001 'v'",
             ),
             (
                 Record::RegionPut { region: region(), leader: Some(PEER) },
                 "04 0000000000000002 00000001 'a' 00000000 0000000000000005 0000000000000006 \
-                 00000001 0000000000000003 0000000000000001 01 01 0000000000000003 0000000000000001 01",
+                 00000001 0000000000000003 0000000000000001 01 01 0000000000000003 \
+                 0000000000000001 01",
             ),
             (
                 Record::RegionPut { region: Region { peers: vec![], ..region() }, leader: None },
-                "04 0000000000000002 00000001 'a' 00000000 0000000000000005 0000000000000006 00000000 00",
+                "04 0000000000000002 00000001 'a' 00000000 0000000000000005 0000000000000006 \
+                 00000000 00",
             ),
             (Record::ConfigPut(ClusterConfig { max_peer_count: 3 }), "05 00000003"),
-            (Record::KeyModeLatched(KeyMode::Raw), "06 00"),
-            (Record::KeyModeLatched(KeyMode::Txn), "06 01"),
+            (Record::KeyModePinned(KeyMode::Raw), "06 00"),
+            (Record::KeyModePinned(KeyMode::Txn), "06 01"),
             (Record::IdWindow { end: 1001 }, "07 00000000000003e9"),
             (Record::TsoWindow { end_ms: 3000 }, "08 0000000000000bb8"),
             (Record::GcSafePoint(TimeStamp(7)), "09 0000000000000007"),
@@ -370,7 +372,7 @@ mod tests {
                 "0a 00000002 'br' 0000000000000007 0000000000000008",
             ),
             (Record::ServiceSafePointRemoved { service: "br".into() }, "0b 00000002 'br'"),
-            (Record::StoreForgotten { store: StoreId(9) }, "0c 0000000000000009"),
+            (Record::StorePurged { store: StoreId(9) }, "0c 0000000000000009"),
             (
                 Record::SettingPut { name: "limit".into(), value: "8".into() },
                 "0d 00000005 'limit' 00000001 '8'",
@@ -381,7 +383,7 @@ mod tests {
                 "0f 0000000000000004 0000000000000005 0000000000000607",
             ),
             (
-                Record::ClockFollowed(Correction { time_ms: 3000, clock_ms: 4000 }),
+                Record::ClockCorrected(Correction { time_ms: 3000, clock_ms: 4000 }),
                 "10 0000000000000bb8 0000000000000fa0",
             ),
             (
@@ -398,7 +400,8 @@ mod tests {
                     state_changed_at: 7,
                     config: [("k".to_owned(), "v".to_owned())].into(),
                 }),
-                "13 00000005 00000001 'n' 01 0000000000000006 0000000000000007 00000001 00000001 'k' 00000001 'v'",
+                "13 00000005 00000001 'n' 01 0000000000000006 0000000000000007 00000001 00000001 \
+                 'k' 00000001 'v'",
             ),
         ]
     }
@@ -416,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_has_its_golden_bytes() {
+    fn records_match_golden_encoding() {
         for (record, golden) in golden() {
             let mut out = Writer::new();
             record.encode_into(&mut out);
@@ -429,18 +432,18 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_refused_and_never_a_panic() {
+    fn decoding_corrupt_records_does_not_panic() {
         for (record, golden) in golden() {
-            let whole = bytes(golden);
-            for cut in 0..whole.len() {
+            let encoded = bytes(golden);
+            for len in 0..encoded.len() {
                 assert!(
-                    Record::decode(&mut Reader::new(&whole[..cut])).is_err(),
-                    "{record:?} truncated to {cut} bytes"
+                    Record::decode(&mut Reader::new(&encoded[..len])).is_err(),
+                    "{record:?} truncated to {len} bytes"
                 );
             }
-            for i in 0..whole.len() {
+            for i in 0..encoded.len() {
                 for value in [0, 1, 2, 0x7f, 0xff] {
-                    let mut changed = whole.clone();
+                    let mut changed = encoded.clone();
                     changed[i] = value;
                     let _ = Record::decode(&mut Reader::new(&changed));
                 }

@@ -39,15 +39,15 @@ pub struct ServiceSafePoint {
 #[derive(Clone, Debug)]
 pub(crate) struct SafePoints {
     pub(crate) gc: TimeStamp,
-    pub(crate) services: BTreeMap<Bytes, Wish>,
+    pub(crate) services: BTreeMap<Bytes, ServiceEntry>,
     /// The reference point for TTL expiry: a monotonic time and the corresponding Unix time in
     /// milliseconds. Set on first use after startup.
-    pub(crate) began: Option<(Duration, u64)>,
+    pub(crate) ttl_origin: Option<(Duration, u64)>,
 }
 
 /// A stored service safe point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Wish {
+pub(crate) struct ServiceEntry {
     pub(crate) safe_point: TimeStamp,
     /// The last Unix second in which the entry is valid.
     pub(crate) expires_at: u64,
@@ -55,11 +55,11 @@ pub(crate) struct Wish {
 
 impl Default for SafePoints {
     fn default() -> SafePoints {
-        let gc_worker = Wish { safe_point: TimeStamp::ZERO, expires_at: NEVER };
+        let gc_worker = ServiceEntry { safe_point: TimeStamp::ZERO, expires_at: NEVER };
         SafePoints {
             gc: TimeStamp::ZERO,
             services: BTreeMap::from([(Bytes::from_static(GC_WORKER), gc_worker)]),
-            began: None,
+            ttl_origin: None,
         }
     }
 }
@@ -68,7 +68,7 @@ impl SafePoints {
     /// Returns the minimum unexpired service safe point. Ties are broken by service id.
     pub(crate) fn smallest(&self, now_seconds: u64) -> ServiceSafePoint {
         self.alive(now_seconds)
-            .min_by_key(|wish| wish.safe_point)
+            .min_by_key(|entry| entry.safe_point)
             .expect("the gc_worker service safe point should always exist")
     }
 
@@ -80,31 +80,31 @@ impl SafePoints {
 
     /// Returns the GC barriers, i.e. all unexpired service safe points except `gc_worker`.
     pub(crate) fn barriers(&self, now_seconds: u64) -> impl Iterator<Item = ServiceSafePoint> {
-        self.alive(now_seconds).filter(|wish| wish.service != GC_WORKER)
+        self.alive(now_seconds).filter(|entry| entry.service != GC_WORKER)
     }
 
     /// Returns the unexpired service safe points, ordered by service id. Older clients advance only
     /// the GC safe point, so `gc_worker` is reported as at least that value.
     fn alive(&self, now_seconds: u64) -> impl Iterator<Item = ServiceSafePoint> {
-        let alive = self.wishes().filter(move |(_, wish)| now_seconds <= wish.expires_at);
-        alive.map(move |(service, wish)| ServiceSafePoint {
+        let alive = self.entries().filter(move |(_, entry)| now_seconds <= entry.expires_at);
+        alive.map(move |(service, entry)| ServiceSafePoint {
             service: service.clone(),
             safe_point: match service == GC_WORKER {
-                true => wish.safe_point.max(self.gc),
-                false => wish.safe_point,
+                true => entry.safe_point.max(self.gc),
+                false => entry.safe_point,
             },
-            ttl_seconds: i64::try_from(wish.expires_at - now_seconds).unwrap_or(i64::MAX),
+            ttl_seconds: i64::try_from(entry.expires_at - now_seconds).unwrap_or(i64::MAX),
         })
     }
 
     /// Returns all entries except the one that stores the last backup time.
-    fn wishes(&self) -> impl Iterator<Item = (&Bytes, &Wish)> {
+    fn entries(&self) -> impl Iterator<Item = (&Bytes, &ServiceEntry)> {
         self.services.iter().filter(|(service, _)| *service != LAST_BACKUP)
     }
 
     /// Returns the ids of the services whose safe points have expired.
     pub(crate) fn expired(&self, now_seconds: u64) -> Vec<Bytes> {
-        let expired = self.wishes().filter(|(_, wish)| wish.expires_at < now_seconds);
+        let expired = self.entries().filter(|(_, entry)| entry.expires_at < now_seconds);
         expired.map(|(service, _)| service.clone()).collect()
     }
 }

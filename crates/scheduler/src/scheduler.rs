@@ -15,14 +15,14 @@ use types::{
 };
 
 use crate::{
-    Answer, ClusterConfig, Error, IdBatch, LogPosition, Member, Now, Order, Record, RegionInfo,
-    Result, ServiceSafePoint, Store, StoreFilter, StoreInfo, StoreStats,
-    cluster::{Claim, Cluster, KnownStore, News},
+    ClusterConfig, DispatchedStep, Error, IdBatch, LogPosition, Member, Now, Record, RegionInfo,
+    Response, Result, ServiceSafePoint, Store, StoreFilter, StoreInfo, StoreStats,
+    cluster::{AddressClaim, Cluster, KnownStore, RegionUpdate},
     id_alloc::{self, IdAllocator},
+    id_tso_recovery::IdTsoRecovery,
     keyspace::Keyspaces,
-    learning::Learning,
     placement::Placement,
-    safe_point::{GC_WORKER, NEVER, SafePoints, Wish},
+    safe_point::{GC_WORKER, NEVER, SafePoints, ServiceEntry},
     tso::{self, Correction, Oracle},
 };
 
@@ -38,19 +38,19 @@ pub struct Scheduler {
     pub(crate) oracle: Oracle,
     /// The state of id and TSO recovery. It is not persisted, since the stores report again after
     /// every restart.
-    pub(crate) learning: Learning,
+    pub(crate) id_tso_recovery: IdTsoRecovery,
     pub(crate) safe_points: SafePoints,
     pub(crate) keyspaces: Keyspaces,
     settings: BTreeMap<String, String>,
     /// The members of the scheduler group. Empty if the scheduler has always run standalone.
     members: BTreeMap<u64, Member>,
     /// The ids of removed members.
-    gone_members: BTreeSet<u64>,
+    removed_members: BTreeSet<u64>,
     /// Records that the caller has not yet taken to write to the log.
     outbox: Vec<Record>,
     /// The end of the log, including the records in the outbox.
     position: LogPosition,
-    pub(crate) rests_on: Dependencies,
+    pub(crate) depends_on: Dependencies,
 }
 
 /// The log position of the last change to each part of the state.
@@ -100,15 +100,15 @@ impl Scheduler {
             placement: Placement::new(Rng::new(cluster_id.0)),
             ids: IdAllocator::default(),
             oracle: Oracle::default(),
-            learning: Learning::default(),
+            id_tso_recovery: IdTsoRecovery::default(),
             safe_points: SafePoints::default(),
             keyspaces: Keyspaces::default(),
             settings: BTreeMap::new(),
             members: BTreeMap::new(),
-            gone_members: BTreeSet::new(),
+            removed_members: BTreeSet::new(),
             outbox: Vec::new(),
             position: LogPosition(1),
-            rests_on: Dependencies::default(),
+            depends_on: Dependencies::default(),
         }
     }
 
@@ -140,20 +140,28 @@ impl Scheduler {
     /// Returns a compacted sequence of records that reproduces this state. It replaces the log up
     /// to [`position`](Scheduler::position).
     pub fn snapshot(&self) -> Vec<Record> {
-        let Cluster { bootstrapped, level, config, key_mode, stores, forgotten, regions, .. } =
-            &self.cluster;
+        let Cluster {
+            bootstrapped,
+            level,
+            config,
+            key_mode,
+            stores,
+            purged: forgotten,
+            regions,
+            ..
+        } = &self.cluster;
         let mut records =
             vec![Record::Created { cluster_id: self.cluster_id, api_mode: self.api_mode }];
         records.extend(bootstrapped.then_some(Record::Bootstrapped));
         records.extend((FeatureLevel::FIRST < *level).then_some(Record::LevelRaised(*level)));
         records.extend((*config != ClusterConfig::default()).then_some(Record::ConfigPut(*config)));
-        records.extend(key_mode.map(Record::KeyModeLatched));
+        records.extend(key_mode.map(Record::KeyModePinned));
         records.extend(stores.values().map(|known| Record::StorePut(known.store.clone())));
         records.extend(stores.iter().filter_map(|(&store, known)| {
             let Incarnation { counter, number } = known.incarnation?;
             Some(Record::StoreIncarnation { store, counter, number })
         }));
-        records.extend(forgotten.iter().map(|&store| Record::StoreForgotten { store }));
+        records.extend(forgotten.iter().map(|&store| Record::StorePurged { store }));
         records.extend(
             regions
                 .iter()
@@ -162,19 +170,19 @@ impl Scheduler {
         let (id_end, tso_end) = (self.ids.window_end(), self.oracle.window_end_ms());
         records.extend((id_end > 1).then_some(Record::IdWindow { end: id_end }));
         records.extend((tso_end > 0).then_some(Record::TsoWindow { end_ms: tso_end }));
-        records.extend(self.oracle.correction().map(Record::ClockFollowed));
+        records.extend(self.oracle.correction().map(Record::ClockCorrected));
         let SafePoints { gc, services, .. } = &self.safe_points;
         records.extend((*gc > TimeStamp::ZERO).then_some(Record::GcSafePoint(*gc)));
-        records.extend(services.iter().map(|(service, wish)| Record::ServiceSafePointPut {
+        records.extend(services.iter().map(|(service, entry)| Record::ServiceSafePointPut {
             service: service.clone(),
-            safe_point: wish.safe_point,
-            expires_at: wish.expires_at,
+            safe_point: entry.safe_point,
+            expires_at: entry.expires_at,
         }));
         let settings = self.settings.iter().map(|(name, value)| (name.clone(), value.clone()));
         records.extend(settings.map(|(name, value)| Record::SettingPut { name, value }));
         records.extend(self.keyspaces.recorded().cloned().map(Record::KeyspacePut));
         records.extend(self.members.values().cloned().map(Record::MemberPut));
-        records.extend(self.gone_members.iter().map(|&id| Record::MemberRemoved { id }));
+        records.extend(self.removed_members.iter().map(|&id| Record::MemberRemoved { id }));
         records
     }
 
@@ -206,8 +214,8 @@ impl Scheduler {
     }
 
     /// Returns whether a member has been removed from the scheduler group, or is being removed.
-    pub(crate) fn is_member_gone(&self, id: u64) -> bool {
-        self.gone_members.contains(&id)
+    pub(crate) fn is_member_removed(&self, id: u64) -> bool {
+        self.removed_members.contains(&id)
     }
 
     /// Checks the cluster id of a request.
@@ -224,14 +232,14 @@ impl Scheduler {
     /// [`TSO_UPDATE_INTERVAL`](types::limits::TSO_UPDATE_INTERVAL), and then collect operator steps
     /// with [`take_dispatched_steps`](Scheduler::take_dispatched_steps).
     pub fn tick(&mut self, now: Now) {
-        self.end_learning(now);
-        if let Some(end_ms) = self.oracle.wanted_window(now) {
+        self.maybe_finish_recovery(now);
+        if let Some(end_ms) = self.oracle.next_window(now) {
             self.commit(Record::TsoWindow { end_ms });
         }
         if Correction::RECORDED_SINCE <= self.cluster.level
-            && let Some(correction) = self.oracle.wanted_correction(now)
+            && let Some(correction) = self.oracle.next_correction(now)
         {
-            self.commit(Record::ClockFollowed(correction));
+            self.commit(Record::ClockCorrected(correction));
         }
         self.tick_placement(now.monotonic);
     }
@@ -243,26 +251,26 @@ impl Scheduler {
     /// Returns `Invalid` unless `count` is between 1 and [`TSO_COUNT_MAX`], and `Busy` if the TSO
     /// would run too far ahead of the clock. Returns `Recovering` during id and TSO recovery, and
     /// `Exhausted` if the timestamp would overflow.
-    pub fn tso(&mut self, now: Now, count: u32) -> Result<Answer<TimeStamp>> {
-        self.check_learned()?;
+    pub fn tso(&mut self, now: Now, count: u32) -> Result<Response<TimeStamp>> {
+        self.check_recovered()?;
         let mut last = self.oracle.allocate(now, count);
-        if let Err(tso::Refusal::NeedWindow { end_ms }) = last {
+        if let Err(tso::AllocError::NeedWindow { end_ms }) = last {
             self.commit(Record::TsoWindow { end_ms });
             last = self.oracle.allocate(now, count);
         }
         match last {
             Ok(last) => {
-                let after = self.rests_on.timestamps.covering(last.physical_ms());
-                Ok(Answer { value: last, after })
+                let after = self.depends_on.timestamps.covering(last.physical_ms());
+                Ok(Response { value: last, after })
             }
-            Err(tso::Refusal::Count) => Err(Error::invalid(format!(
+            Err(tso::AllocError::Count) => Err(Error::invalid(format!(
                 "invalid timestamp count {count}: must be between 1 and {TSO_COUNT_MAX}"
             ))),
-            Err(tso::Refusal::TooFarAhead) => {
+            Err(tso::AllocError::TooFarAhead) => {
                 Err(Error::Busy { reason: "timestamp allocation is too far ahead of the clock" })
             }
-            Err(tso::Refusal::Exhausted) => Err(Error::Exhausted { what: "timestamps" }),
-            Err(tso::Refusal::NeedWindow { .. }) => {
+            Err(tso::AllocError::Exhausted) => Err(Error::Exhausted { what: "timestamps" }),
+            Err(tso::AllocError::NeedWindow { .. }) => {
                 unreachable!("the TSO window was just extended")
             }
         }
@@ -272,25 +280,27 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `Recovering` during id and TSO recovery, and `Exhausted` if no ids are left.
-    pub fn alloc_id(&mut self, count: u32) -> Result<Answer<IdBatch>> {
-        self.check_learned()?;
+    pub fn alloc_id(&mut self, count: u32) -> Result<Response<IdBatch>> {
+        self.check_recovered()?;
         let mut batch = self.ids.allocate(count);
-        if let Err(id_alloc::Refusal::NeedWindow { end }) = batch {
+        if let Err(id_alloc::AllocError::NeedWindow { end }) = batch {
             self.commit(Record::IdWindow { end });
             batch = self.ids.allocate(count);
         }
         match batch {
-            Ok(batch) => Ok(Answer { value: batch, after: self.rests_on.ids.covering(batch.last) }),
-            Err(id_alloc::Refusal::Exhausted) => Err(Error::Exhausted { what: "ids" }),
-            Err(id_alloc::Refusal::NeedWindow { .. }) => {
+            Ok(batch) => {
+                Ok(Response { value: batch, after: self.depends_on.ids.covering(batch.last) })
+            }
+            Err(id_alloc::AllocError::Exhausted) => Err(Error::Exhausted { what: "ids" }),
+            Err(id_alloc::AllocError::NeedWindow { .. }) => {
                 unreachable!("the id window was just extended")
             }
         }
     }
 
     /// Returns whether the cluster is bootstrapped.
-    pub fn is_bootstrapped(&self) -> Answer<bool> {
-        Answer { value: self.cluster.bootstrapped, after: self.rests_on.bootstrap }
+    pub fn is_bootstrapped(&self) -> Response<bool> {
+        Response { value: self.cluster.bootstrapped, after: self.depends_on.bootstrap }
     }
 
     /// Bootstraps the cluster with its first store and initial regions. The regions must cover the
@@ -304,7 +314,7 @@ impl Scheduler {
         store: Store,
         regions: Vec<types::Region>,
         api_mode: ApiMode,
-    ) -> Result<Answer<()>> {
+    ) -> Result<Response<()>> {
         self.cluster.check_bootstrap(&store, &regions)?;
         if api_mode != self.api_mode {
             return Err(Error::ApiModeMismatch { cluster: self.api_mode, request: api_mode });
@@ -316,8 +326,8 @@ impl Scheduler {
             let leader = region.peers.first().copied();
             self.commit(Record::RegionPut { region, leader });
         }
-        self.rests_on.bootstrap = self.position;
-        Ok(Answer { value: (), after: self.position })
+        self.depends_on.bootstrap = self.position;
+        Ok(Response { value: (), after: self.position })
     }
 
     /// Registers a store or updates its metadata, without changing the state of an existing store.
@@ -328,50 +338,52 @@ impl Scheduler {
     /// Returns `NotBootstrapped` before bootstrap, `StoreTombstone` if the store was removed, and
     /// `StoreTooOld` if the cluster is above the first feature level. Returns `AddressTaken` if
     /// another store uses the address, and `Invalid` if the metadata is invalid.
-    pub fn put_store(&mut self, store: Store) -> Result<Answer<()>> {
+    pub fn put_store(&mut self, store: Store) -> Result<Response<()>> {
         let id = store.id;
-        let changed = self.cluster.check_put_store(store, &self.health(), Claim::Unproven)?;
-        self.check_program(id, FeatureLevel::FIRST)?;
+        let changed =
+            self.cluster.check_put_store(store, &self.health(), AddressClaim::Unverified)?;
+        self.check_supported_level(id, FeatureLevel::FIRST)?;
         for store in changed {
             self.commit(Record::StorePut(store));
         }
         if let Some(known) = self.cluster.stores.get_mut(&id) {
-            known.knows = FeatureLevel::FIRST;
+            known.supported_level = FeatureLevel::FIRST;
         }
-        Ok(self.cluster_answer(()))
+        Ok(self.cluster_response(()))
     }
 
     /// Returns a store's metadata and statistics. Tombstone stores are included.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` if the store is unknown.
-    pub fn get_store(&self, id: StoreId) -> Result<Answer<StoreInfo>> {
+    pub fn get_store(&self, id: StoreId) -> Result<Response<StoreInfo>> {
         self.cluster.check_bootstrapped()?;
         let known = self.cluster.stores.get(&id).ok_or(Error::StoreNotFound { id })?;
-        Ok(self.cluster_answer(self.store_info(known)))
+        Ok(self.cluster_response(self.store_info(known)))
     }
 
     /// Returns all stores that match `filter`, ordered by id.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn all_stores(&self, filter: StoreFilter) -> Result<Answer<Vec<StoreInfo>>> {
+    pub fn all_stores(&self, filter: StoreFilter) -> Result<Response<Vec<StoreInfo>>> {
         self.cluster.check_bootstrapped()?;
         let wanted = |known: &&KnownStore| match filter {
             StoreFilter::All => true,
             StoreFilter::ExceptTombstone => known.store.state != crate::StoreState::Tombstone,
         };
         let stores = self.cluster.stores.values().filter(wanted);
-        Ok(self.cluster_answer(stores.map(|known| self.store_info(known)).collect()))
+        Ok(self.cluster_response(stores.map(|known| self.store_info(known)).collect()))
     }
 
     /// Builds the `StoreInfo` for a store. The last heartbeat time is converted to TSO time, so
     /// that comparing it with a fresh timestamp gives its age even if the wall clock has jumped
     /// since.
     fn store_info(&self, known: &KnownStore) -> StoreInfo {
-        let heard = |heard: Now| Now { wall_ms: self.oracle.time_of(heard.monotonic), ..heard };
+        let heartbeat =
+            |heartbeat: Now| Now { wall_ms: self.oracle.time_of(heartbeat.monotonic), ..heartbeat };
         let info = self.cluster.store_info(known);
-        StoreInfo { last_heartbeat: info.last_heartbeat.map(heard), ..info }
+        StoreInfo { last_heartbeat: info.last_heartbeat.map(heartbeat), ..info }
     }
 
     /// Handles a store heartbeat, updating the store's liveness and statistics.
@@ -379,16 +391,16 @@ impl Scheduler {
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
     /// store is unknown or removed.
-    pub fn store_heartbeat(&mut self, now: Now, stats: StoreStats) -> Result<Answer<()>> {
+    pub fn store_heartbeat(&mut self, now: Now, stats: StoreStats) -> Result<Response<()>> {
         let known = self.cluster.check_reporting_store(stats.store_id)?;
         known.stats = Some(stats);
         // The heartbeat's age is measured in TSO time. This call starts the TSO's clock if it is
         // not running yet.
         let wall_ms = self.oracle.time_ms(now);
         known.last_heartbeat = Some(Now { wall_ms, ..now });
-        known.heard = Some(now.monotonic);
-        known.has_hung_up = false;
-        Ok(self.cluster_answer(()))
+        known.last_seen = Some(now.monotonic);
+        known.is_stream_closed = false;
+        Ok(self.cluster_response(()))
     }
 
     /// Sets a store's resolved timestamp, up to which it has seen all commits. Zero clears it.
@@ -396,9 +408,9 @@ impl Scheduler {
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
     /// store is unknown or removed.
-    pub fn store_resolved(&mut self, id: StoreId, ts: TimeStamp) -> Result<Answer<()>> {
+    pub fn store_resolved(&mut self, id: StoreId, ts: TimeStamp) -> Result<Response<()>> {
         self.cluster.check_reporting_store(id)?.resolved_ts = ts;
-        Ok(self.cluster_answer(()))
+        Ok(self.cluster_response(()))
     }
 
     /// Handles a region heartbeat and returns the operator step that the leader should execute
@@ -408,23 +420,26 @@ impl Scheduler {
     /// Returns `NotBootstrapped` before bootstrap, `StaleRegion` if the heartbeat is outdated, and
     /// `Invalid` if it is malformed. Returns `StoreNotFound` or `StoreTombstone` if the leader's
     /// store is unknown or removed.
-    pub fn region_heartbeat(&mut self, report: RegionInfo) -> Result<Answer<Option<Order>>> {
-        self.hear_of_ids(&report.region);
-        let news = self.cluster.check_region_heartbeat(&report)?;
+    pub fn region_heartbeat(
+        &mut self,
+        report: RegionInfo,
+    ) -> Result<Response<Option<DispatchedStep>>> {
+        self.observe_region_ids(&report.region);
+        let change = self.cluster.check_region_heartbeat(&report)?;
         let id = report.region.id;
-        if news >= News::Leader {
+        if change >= RegionUpdate::Leader {
             self.commit(Record::RegionPut { region: report.region.clone(), leader: report.leader });
         }
-        match news {
-            News::Nothing => self.cluster.regions.touch(id, self.placement.now()),
+        match change {
+            RegionUpdate::Unchanged => self.cluster.regions.touch(id, self.placement.now()),
             _ => self.cluster.regions.put(report, Some(self.placement.now())),
         }
         // Wait even if nothing changed, because the record for an identical earlier heartbeat may
         // not be durable yet.
-        let acknowledged = self.rests_on.regions;
-        Ok(match self.next_order(id) {
-            None => Answer { value: None, after: acknowledged },
-            Some((order, after)) => Answer { value: Some(order), after: acknowledged.max(after) },
+        let acknowledged = self.depends_on.regions;
+        Ok(match self.dispatch_step(id) {
+            None => Response { value: None, after: acknowledged },
+            Some((step, after)) => Response { value: Some(step), after: acknowledged.max(after) },
         })
     }
 
@@ -432,24 +447,24 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn get_region(&self, key: &[u8]) -> Result<Answer<Option<Arc<RegionInfo>>>> {
-        self.region_answer(self.cluster.regions.find(key).cloned())
+    pub fn get_region(&self, key: &[u8]) -> Result<Response<Option<Arc<RegionInfo>>>> {
+        self.region_response(self.cluster.regions.find(key).cloned())
     }
 
     /// Returns the region immediately before the one that contains `key`.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn get_prev_region(&self, key: &[u8]) -> Result<Answer<Option<Arc<RegionInfo>>>> {
-        self.region_answer(self.cluster.regions.find_previous(key).cloned())
+    pub fn get_prev_region(&self, key: &[u8]) -> Result<Response<Option<Arc<RegionInfo>>>> {
+        self.region_response(self.cluster.regions.find_previous(key).cloned())
     }
 
     /// Returns the region with the given id.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn get_region_by_id(&self, id: RegionId) -> Result<Answer<Option<Arc<RegionInfo>>>> {
-        self.region_answer(self.cluster.regions.get(id).cloned())
+    pub fn get_region_by_id(&self, id: RegionId) -> Result<Response<Option<Arc<RegionInfo>>>> {
+        self.region_response(self.cluster.regions.get(id).cloned())
     }
 
     /// Returns up to `limit` regions that overlap `range`, in key order. The first one may start
@@ -461,37 +476,37 @@ impl Scheduler {
         &self,
         range: &KeyRange,
         limit: usize,
-    ) -> Result<Answer<Vec<Arc<RegionInfo>>>> {
+    ) -> Result<Response<Vec<Arc<RegionInfo>>>> {
         let limit = if limit == 0 { usize::MAX } else { limit };
         let regions = match range.is_empty() {
             true => Vec::new(),
             false => self.cluster.regions.overlapping(range).take(limit).cloned().collect(),
         };
-        self.region_answer(regions)
+        self.region_response(regions)
     }
 
     /// Returns the number of known regions.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn region_count(&self) -> Result<Answer<usize>> {
-        self.region_answer(self.cluster.regions.len())
+    pub fn region_count(&self) -> Result<Response<usize>> {
+        self.region_response(self.cluster.regions.len())
     }
 
     /// Returns the cluster configuration.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn cluster_config(&self) -> Result<Answer<ClusterConfig>> {
+    pub fn cluster_config(&self) -> Result<Response<ClusterConfig>> {
         self.cluster.check_bootstrapped()?;
-        Ok(self.cluster_answer(self.cluster.config))
+        Ok(self.cluster_response(self.cluster.config))
     }
 
     /// Replaces the cluster configuration.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `max_peer_count` is 0.
-    pub fn put_cluster_config(&mut self, config: ClusterConfig) -> Result<Answer<()>> {
+    pub fn put_cluster_config(&mut self, config: ClusterConfig) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
         if config.max_peer_count == 0 {
             return Err(Error::invalid("max_peer_count must be at least 1"));
@@ -499,7 +514,7 @@ impl Scheduler {
         if config != self.cluster.config {
             self.commit(Record::ConfigPut(config));
         }
-        Ok(self.cluster_answer(()))
+        Ok(self.cluster_response(()))
     }
 
     /// Returns the scheduling settings that were changed at runtime, by name. The core does not
@@ -511,13 +526,13 @@ impl Scheduler {
 
     /// Persists changed scheduling settings. The caller is responsible for passing only valid
     /// setting names.
-    pub fn put_settings(&mut self, settings: BTreeMap<String, String>) -> Answer<()> {
+    pub fn put_settings(&mut self, settings: BTreeMap<String, String>) -> Response<()> {
         for (name, value) in settings {
             if self.settings.get(&name) != Some(&value) {
                 self.commit(Record::SettingPut { name, value });
             }
         }
-        self.cluster_answer(())
+        self.cluster_response(())
     }
 
     /// Returns the key mode (raw or transactional) pinned by the first write. Returns `None` before
@@ -525,9 +540,9 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn key_mode(&self) -> Result<Answer<Option<KeyMode>>> {
+    pub fn key_mode(&self) -> Result<Response<Option<KeyMode>>> {
         self.cluster.check_bootstrapped()?;
-        Ok(self.cluster_answer(self.cluster.key_mode))
+        Ok(self.cluster_response(self.cluster.key_mode))
     }
 
     /// Pins the key mode if it is not set yet, and returns the pinned mode. If two first writes
@@ -536,7 +551,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the API mode is not v1.
-    pub fn latch_key_mode(&mut self, mode: KeyMode) -> Result<Answer<KeyMode>> {
+    pub fn latch_key_mode(&mut self, mode: KeyMode) -> Result<Response<KeyMode>> {
         self.cluster.check_bootstrapped()?;
         if self.api_mode != ApiMode::V1 {
             return Err(Error::invalid(format!(
@@ -548,20 +563,20 @@ impl Scheduler {
             Some(decided) => decided,
             None => {
                 let mode = if self.has_raw_bounds() { KeyMode::Raw } else { mode };
-                self.commit(Record::KeyModeLatched(mode));
+                self.commit(Record::KeyModePinned(mode));
                 mode
             }
         };
-        Ok(self.cluster_answer(decided))
+        Ok(self.cluster_response(decided))
     }
 
     /// Returns the GC safe point. MVCC versions that are not visible at or after it may be deleted.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
-    pub fn gc_safe_point(&self) -> Result<Answer<TimeStamp>> {
+    pub fn gc_safe_point(&self) -> Result<Response<TimeStamp>> {
         self.cluster.check_bootstrapped()?;
-        Ok(Answer { value: self.safe_points.gc, after: self.rests_on.safe_points })
+        Ok(Response { value: self.safe_points.gc, after: self.depends_on.safe_points })
     }
 
     /// Sets a service safe point, which keeps GC from advancing past `safe_point` for
@@ -581,7 +596,7 @@ impl Scheduler {
         service: &[u8],
         ttl_seconds: i64,
         safe_point: TimeStamp,
-    ) -> Result<Answer<ServiceSafePoint>> {
+    ) -> Result<Response<ServiceSafePoint>> {
         self.cluster.check_bootstrapped()?;
         if service.is_empty() || SERVICE_ID_BYTES_MAX < service.len() {
             return Err(Error::invalid(format!(
@@ -589,13 +604,13 @@ impl Scheduler {
             )));
         }
         let ttl = u64::try_from(ttl_seconds).unwrap_or(0);
-        let expires_at = self.seconds_for_wishes(now).saturating_add(ttl).min(NEVER);
+        let expires_at = self.ttl_clock_seconds(now).saturating_add(ttl).min(NEVER);
         if service == GC_WORKER && expires_at < NEVER {
             return Err(Error::invalid(
                 "the service safe point of gc_worker cannot expire or be removed",
             ));
         }
-        let now_seconds = self.expire_wishes(now);
+        let now_seconds = self.expire_service_safe_points(now);
         let services = &self.safe_points.services;
         let service = Bytes::copy_from_slice(service);
         if service == crate::last_backup::LAST_BACKUP {
@@ -610,55 +625,54 @@ impl Scheduler {
             self.raise_txn_safe_point(now_seconds, safe_point);
         } else if self.safe_points.smallest(now_seconds).safe_point <= safe_point {
             if !services.contains_key(&service) && SERVICE_SAFE_POINTS_MAX <= services.len() {
-                return Err(Error::Busy {
-                    reason: "too many service safe points",
-                });
+                return Err(Error::Busy { reason: "too many service safe points" });
             }
-            if services.get(&service) != Some(&Wish { safe_point, expires_at }) {
+            if services.get(&service) != Some(&ServiceEntry { safe_point, expires_at }) {
                 self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at });
             }
         }
-        Ok(Answer {
+        Ok(Response {
             value: self.safe_points.smallest(now_seconds),
-            after: self.rests_on.safe_points,
+            after: self.depends_on.safe_points,
         })
     }
 
     /// Returns the time in Unix seconds that is used to expire service safe points. It starts at
     /// the TSO time after each restart and then follows the monotonic clock, so wall clock jumps do
     /// not affect TTLs.
-    pub(crate) fn seconds_for_wishes(&mut self, now: Now) -> u64 {
+    pub(crate) fn ttl_clock_seconds(&mut self, now: Now) -> u64 {
         let oracle_ms = self.oracle.time_ms(now);
-        let (since, began_ms) = *self.safe_points.began.get_or_insert((now.monotonic, oracle_ms));
+        let (since, origin_ms) =
+            *self.safe_points.ttl_origin.get_or_insert((now.monotonic, oracle_ms));
         let passed = now.monotonic.saturating_sub(since).as_millis();
-        began_ms.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX)) / 1000
+        origin_ms.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX)) / 1000
     }
 
-    pub(crate) fn cluster_answer<T>(&self, value: T) -> Answer<T> {
-        Answer { value, after: self.rests_on.cluster }
+    pub(crate) fn cluster_response<T>(&self, value: T) -> Response<T> {
+        Response { value, after: self.depends_on.cluster }
     }
 
-    fn region_answer<T>(&self, value: T) -> Result<Answer<T>> {
+    fn region_response<T>(&self, value: T) -> Result<Response<T>> {
         self.cluster.check_bootstrapped()?;
-        Ok(Answer { value, after: self.rests_on.bootstrap })
+        Ok(Response { value, after: self.depends_on.bootstrap })
     }
 
     /// Applies a committed record that was proposed by the scheduler leader.
     ///
     /// # Errors
     /// Returns a description of the problem if the record is inconsistent with the state.
-    pub(crate) fn follow(&mut self, record: &Record, now: Now) -> Result<(), String> {
+    pub(crate) fn apply_committed(&mut self, record: &Record, now: Now) -> Result<(), String> {
         self.apply(record)?;
         self.position.0 += 1;
         if let Record::TsoWindow { end_ms } = record {
-            self.oracle.hear_of_window(now, *end_ms);
+            self.oracle.observe_window(now, *end_ms);
         }
         Ok(())
     }
 
     /// Prepares this scheduler to serve as the leader. Skips the rest of the id and TSO windows,
     /// since the previous leader may have allocated from them.
-    pub(crate) fn begin_to_lead(&mut self) {
+    pub(crate) fn become_leader(&mut self) {
         if mutant!("a_new_leader_goes_on_within_the_window") {
             return;
         }
@@ -673,20 +687,20 @@ impl Scheduler {
         self.position.0 += 1;
         self.apply(&record).expect("a validated request should produce a valid record");
         self.outbox.push(record);
-        let (position, rests_on) = (self.position, &mut self.rests_on);
+        let (position, depends_on) = (self.position, &mut self.depends_on);
         match self.outbox.last().expect("a record was just pushed to the outbox") {
-            Record::IdWindow { end } => rests_on.ids.extend(*end, position),
-            Record::TsoWindow { end_ms } => rests_on.timestamps.extend(*end_ms, position),
+            Record::IdWindow { end } => depends_on.ids.extend(*end, position),
+            Record::TsoWindow { end_ms } => depends_on.timestamps.extend(*end_ms, position),
             Record::GcSafePoint(_)
             | Record::ServiceSafePointPut { .. }
-            | Record::ServiceSafePointRemoved { .. } => rests_on.safe_points = position,
+            | Record::ServiceSafePointRemoved { .. } => depends_on.safe_points = position,
             // No response depends on this record.
-            Record::ClockFollowed(_) => {}
+            Record::ClockCorrected(_) => {}
             Record::Created { .. }
             | Record::ApiModeChosen(_)
             | Record::Bootstrapped
             | Record::StorePut(_)
-            | Record::StoreForgotten { .. }
+            | Record::StorePurged { .. }
             | Record::ConfigPut(_)
             | Record::SettingPut { .. }
             | Record::LevelRaised(_)
@@ -694,8 +708,8 @@ impl Scheduler {
             | Record::KeyspacePut(_)
             | Record::MemberPut(_)
             | Record::MemberRemoved { .. }
-            | Record::KeyModeLatched(_) => rests_on.cluster = position,
-            Record::RegionPut { .. } => rests_on.regions = position,
+            | Record::KeyModePinned(_) => depends_on.cluster = position,
+            Record::RegionPut { .. } => depends_on.regions = position,
         }
     }
 
@@ -709,15 +723,15 @@ impl Scheduler {
             }
             Record::ApiModeChosen(mode) => self.api_mode = *mode,
             Record::Bootstrapped => self.cluster.bootstrapped = true,
-            Record::StorePut(store) if self.cluster.forgotten.contains(&store.id) => {
+            Record::StorePut(store) if self.cluster.purged.contains(&store.id) => {
                 return Err(format!("store {} was added again after being purged", store.id));
             }
             Record::StorePut(store) => {
                 self.cluster.stores.entry(store.id).or_default().store = store.clone()
             }
-            Record::StoreForgotten { store } => {
+            Record::StorePurged { store } => {
                 self.cluster.stores.remove(store);
-                self.cluster.forgotten.insert(*store);
+                self.cluster.purged.insert(*store);
             }
             Record::RegionPut { region, .. } if region.range.is_empty() => {
                 return Err(format!("region {} has an empty key range", region.id));
@@ -737,13 +751,14 @@ impl Scheduler {
             Record::LevelRaised(level) => self.cluster.level = *level,
             Record::StoreIncarnation { store, counter, number } => {
                 let known = self.cluster.stores.get_mut(store);
-                let known = known.ok_or_else(|| format!("incarnation recorded for unknown store {store}"))?;
+                let known = known
+                    .ok_or_else(|| format!("incarnation recorded for unknown store {store}"))?;
                 known.incarnation = Some(Incarnation { counter: *counter, number: *number });
             }
-            Record::KeyModeLatched(_) if self.cluster.key_mode.is_some() => {
+            Record::KeyModePinned(_) if self.cluster.key_mode.is_some() => {
                 return Err("key mode was pinned twice".into());
             }
-            Record::KeyModeLatched(mode) => self.cluster.key_mode = Some(*mode),
+            Record::KeyModePinned(mode) => self.cluster.key_mode = Some(*mode),
             Record::IdWindow { end } if *end <= self.ids.window_end() => {
                 return Err("id window did not advance".into());
             }
@@ -752,14 +767,14 @@ impl Scheduler {
                 return Err("TSO window did not advance".into());
             }
             Record::TsoWindow { end_ms } => self.oracle.extend(*end_ms),
-            Record::ClockFollowed(correction) => self.oracle.correct(*correction),
+            Record::ClockCorrected(correction) => self.oracle.correct(*correction),
             Record::GcSafePoint(safe_point) if *safe_point <= self.safe_points.gc => {
                 return Err("GC safe point did not advance".into());
             }
             Record::GcSafePoint(safe_point) => self.safe_points.gc = *safe_point,
             Record::ServiceSafePointPut { service, safe_point, expires_at } => {
-                let wish = Wish { safe_point: *safe_point, expires_at: *expires_at };
-                self.safe_points.services.insert(service.clone(), wish);
+                let entry = ServiceEntry { safe_point: *safe_point, expires_at: *expires_at };
+                self.safe_points.services.insert(service.clone(), entry);
             }
             Record::ServiceSafePointRemoved { service } if service == GC_WORKER => {
                 return Err("the service safe point of gc_worker was removed".into());
@@ -773,7 +788,7 @@ impl Scheduler {
             }
             Record::MemberRemoved { id } => {
                 self.members.remove(id);
-                self.gone_members.insert(*id);
+                self.removed_members.insert(*id);
             }
         }
         Ok(())

@@ -4,8 +4,8 @@
 use types::{ApiMode, Bytes, KeyMode, KeyRange, Peer, PeerId, Region, RegionId, key, limits};
 
 use crate::{
-    Answer, Error, Record, RegionInfo, Result, Scheduler,
-    cluster::{News, is_behind},
+    Error, Record, RegionInfo, Response, Result, Scheduler,
+    cluster::{RegionUpdate, is_behind},
 };
 
 /// The ids allocated for one new region.
@@ -22,9 +22,12 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns the same errors as [`ask_batch_split`](Scheduler::ask_batch_split).
-    pub fn ask_split(&mut self, region: &Region) -> Result<Answer<SplitIds>> {
-        let Answer { mut value, after } = self.ask_batch_split(region, 1)?;
-        Ok(Answer { value: value.pop().expect("ids for exactly one region were requested"), after })
+    pub fn ask_split(&mut self, region: &Region) -> Result<Response<SplitIds>> {
+        let Response { mut value, after } = self.ask_batch_split(region, 1)?;
+        Ok(Response {
+            value: value.pop().expect("ids for exactly one region were requested"),
+            after,
+        })
     }
 
     /// Allocates the ids for `count` new regions to be split off `region`. The leader is not
@@ -38,7 +41,7 @@ impl Scheduler {
         &mut self,
         region: &Region,
         count: u32,
-    ) -> Result<Answer<Vec<SplitIds>>> {
+    ) -> Result<Response<Vec<SplitIds>>> {
         self.cluster.check_bootstrapped()?;
         // Look the region up by start key, as PD does. After a split, the range may be cached under
         // a different region id.
@@ -46,7 +49,10 @@ impl Scheduler {
         let Some(known) = known.filter(|known| known.region.range.start == region.range.start)
         else {
             let start = key::display(&region.range.start);
-            return Err(Error::invalid(format!("cannot split region {}: no known region starts at key {start}", region.id)));
+            return Err(Error::invalid(format!(
+                "cannot split region {}: no known region starts at key {start}",
+                region.id
+            )));
         };
         if is_behind(region.epoch, known.region.epoch) {
             return Err(Error::StaleRegion {
@@ -65,7 +71,7 @@ impl Scheduler {
                 limits::SPLIT_REGIONS_MAX
             )));
         };
-        let Answer { value: batch, after } = self.alloc_id(ids)?;
+        let Response { value: batch, after } = self.alloc_id(ids)?;
         let mut ids = batch.first..=batch.last;
         let mut id = || ids.next().expect("the id batch should cover all new regions and peers");
         let value = (0..count)
@@ -74,7 +80,7 @@ impl Scheduler {
                 peers: region.peers.iter().map(|_| PeerId(id())).collect(),
             })
             .collect();
-        Ok(Answer { value, after })
+        Ok(Response { value, after })
     }
 
     /// Checks that `keys`, given in their stored encoding, are valid region boundaries.
@@ -113,7 +119,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns the same errors as [`report_batch_split`](Scheduler::report_batch_split).
-    pub fn report_split(&mut self, left: Region, right: Region) -> Result<Answer<()>> {
+    pub fn report_split(&mut self, left: Region, right: Region) -> Result<Response<()>> {
         self.report_batch_split(vec![left, right])
     }
 
@@ -124,7 +130,7 @@ impl Scheduler {
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `regions` is empty or not
     /// contiguous.
-    pub fn report_batch_split(&mut self, regions: Vec<Region>) -> Result<Answer<()>> {
+    pub fn report_batch_split(&mut self, regions: Vec<Region>) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
         let adjacent = |pair: &[Region]| {
             let KeyRange { start, .. } = &pair[1].range;
@@ -138,18 +144,19 @@ impl Scheduler {
         }
         // Until the new regions send heartbeats, assume that they share the parent's size equally
         // and have their leaders on the same store.
-        let before = self.cluster.regions.find(&regions[0].range.start).cloned();
+        let parent = self.cluster.regions.find(&regions[0].range.start).cloned();
         let share = |of: fn(&RegionInfo) -> u64| {
-            before.as_deref().map_or(0, of) / u64::try_from(regions.len()).unwrap_or(u64::MAX)
+            parent.as_deref().map_or(0, of) / u64::try_from(regions.len()).unwrap_or(u64::MAX)
         };
         let (approximate_size, approximate_keys) =
             (share(|info| info.approximate_size), share(|info| info.approximate_keys));
-        let led_on = before.as_ref().and_then(|info| info.leader).map(|leader| leader.store_id);
+        let leader_store =
+            parent.as_ref().and_then(|info| info.leader).map(|leader| leader.store_id);
         for region in regions {
             let leader: Option<Peer> = match region.peers[..] {
                 // A single peer must be the leader.
                 [only] => Some(only),
-                _ => led_on.and_then(|store| region.peer_on(store).copied()),
+                _ => leader_store.and_then(|store| region.peer_on(store).copied()),
             };
             let info = RegionInfo {
                 region,
@@ -159,27 +166,28 @@ impl Scheduler {
                 ..RegionInfo::default()
             };
             match self.cluster.check_region_heartbeat(&info) {
-                Ok(News::Region) => {
+                Ok(RegionUpdate::Region) => {
                     let region = info.region.clone();
                     self.commit(Record::RegionPut { region, leader });
                     // Do not schedule the region until a heartbeat reports the health of its peers.
                     // Dispatching ends any operator that was running on it.
                     let id = info.region.id;
                     self.cluster.regions.put(info, None);
-                    let _ = self.next_order(id);
+                    let _ = self.dispatch_step(id);
                 }
                 // The region's own heartbeat arrived first and is more complete.
                 Ok(_) | Err(Error::StaleRegion { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(Answer { value: (), after: self.rests_on.regions })
+        Ok(Response { value: (), after: self.depends_on.regions })
     }
 }
 
 fn not_encoded(key: &Bytes) -> String {
     format!(
-        "split key {} is not in this cluster's key encoding; use `tinykv operators split`, which accepts unencoded keys",
+        "split key {} is not in this cluster's key encoding; use `tinykv operators split`, which \
+         accepts unencoded keys",
         key::display(key)
     )
 }
@@ -191,14 +199,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_keys_are_encoded_a_region_begins_at_one_that_clients_can_have() {
+    fn split_keys_must_be_encoded_and_within_size_limit() {
         let scheduler = Scheduler::new(ClusterId(7), ApiMode::V2);
         let check = |key: Bytes| scheduler.check_split_keys([&key]);
         let long = |len| key::encode(&vec![b'k'; len]);
         assert!(check(long(limits::KEY_BYTES_MAX)).is_ok());
-        let refused = check(long(limits::KEY_BYTES_MAX + 1)).unwrap_err();
-        assert!(matches!(refused, Error::KeyTooLarge { .. }), "{refused}");
-        let refused = check("m".into()).unwrap_err();
-        assert!(matches!(refused, Error::Invalid { .. }), "{refused}");
+        let rejected = check(long(limits::KEY_BYTES_MAX + 1)).unwrap_err();
+        assert!(matches!(rejected, Error::KeyTooLarge { .. }), "{rejected}");
+        let rejected = check("m".into()).unwrap_err();
+        assert!(matches!(rejected, Error::Invalid { .. }), "{rejected}");
     }
 }

@@ -16,8 +16,8 @@
 //! A member that has always been standalone uses the file format of the first release.
 //! [`Storage::put_group_snapshot`] irreversibly converts it to the group format.
 //!
-//! The formats are described in docs/formats.md. This is not a general-purpose log: it has a single
-//! writer and is read only at startup.
+//! The formats are described in docs/internals/formats.md. This is not a general-purpose log: it
+//! has a single writer and is read only at startup.
 
 mod format;
 
@@ -33,8 +33,8 @@ use runtime::{File, Fs};
 use types::codec::Writer;
 
 use crate::{LogPosition, Record};
-use format::{Form, Replayed, Snapshot};
-pub(crate) use format::{decode_facts, decode_state, encode_state};
+use format::{FileFormat, Replayed, Snapshot};
+pub(crate) use format::{decode_records, decode_state, encode_state};
 
 const SNAPSHOT_FILE: &str = "SNAPSHOT";
 const LOG_PREFIX: &str = "LOG-";
@@ -105,7 +105,7 @@ pub struct Recovered {
     /// all committed.
     pub group: Option<GroupLog>,
     /// The number of bytes truncated from a torn log tail.
-    pub cut: u64,
+    pub truncated_bytes: u64,
 }
 
 /// The Raft state that a group member has persisted in addition to its snapshot.
@@ -140,7 +140,7 @@ pub struct Storage {
 }
 
 /// The contents of a new snapshot and the log that follows it.
-struct Beginning<'a> {
+struct Checkpoint<'a> {
     records: &'a [Record],
     position: LogPosition,
     /// For a group member, the snapshot's Raft metadata and the Raft state that follows the
@@ -161,7 +161,7 @@ impl Storage {
         position: LogPosition,
         log_bytes: u64,
     ) -> Result<Storage> {
-        Storage::begin_log(fs, dir, 1, log_bytes, &Beginning { records, position, group: None })
+        Storage::create_log(fs, dir, 1, log_bytes, &Checkpoint { records, position, group: None })
     }
 
     /// Creates the files of a member that is joining a group and has not yet received a snapshot.
@@ -177,7 +177,7 @@ impl Storage {
     ) -> Result<Storage> {
         let position = LogPosition(records.len() as u64);
         let group = Some((&SnapshotMeta::default(), &Write::default()));
-        Storage::begin_log(fs, dir, 1, log_bytes, &Beginning { records, position, group })
+        Storage::create_log(fs, dir, 1, log_bytes, &Checkpoint { records, position, group })
     }
 
     /// Returns whether the directory contains an initialized member. Checking the snapshot is
@@ -186,7 +186,7 @@ impl Storage {
     ///
     /// # Errors
     /// Returns `Io` if the snapshot cannot be read.
-    pub fn is_begun(fs: &dyn Fs, dir: &Path) -> Result<bool> {
+    pub fn is_initialized(fs: &dyn Fs, dir: &Path) -> Result<bool> {
         let path = dir.join(SNAPSHOT_FILE);
         let found = fs.read(&path).map_err(|source| Error::Io {
             operation: "read",
@@ -213,15 +213,16 @@ impl Storage {
             .map_err(|error| format::unreadable(&snapshot_path, 0, &error))?;
         // If the previous process crashed between a rename and the directory fsync, the rename may
         // not be durable yet.
-        fs.sync_dir(dir).map_err(|error| failed("sync", dir, error))?;
+        fs.sync_dir(dir).map_err(|error| io_error("sync", dir, error))?;
 
         let sequence = snapshot.sequence;
         let log_path = dir.join(log_name(sequence));
         let bytes = read(&*fs, &log_path)?;
         let replayed = format::replay(&bytes, &log_path, &mut snapshot)?;
-        let log = fs.open(&log_path).map_err(|error| failed("open", &log_path, error))?;
-        let cut = bytes.len() as u64 - replayed.len;
-        make_durable(&*log, &bytes, &replayed).map_err(|error| failed("sync", &log_path, error))?;
+        let log = fs.open(&log_path).map_err(|error| io_error("open", &log_path, error))?;
+        let truncated_bytes = bytes.len() as u64 - replayed.len;
+        make_durable(&*log, &bytes, &replayed)
+            .map_err(|error| io_error("sync", &log_path, error))?;
         remove_leftovers(&*fs, dir, sequence)?;
         let Replayed { len, position, writes, hard_state, entries, .. } = replayed;
         let Snapshot { records, meta, .. } = snapshot;
@@ -239,7 +240,7 @@ impl Storage {
             poisoned: None,
         };
         let group = meta.map(|base| GroupLog { base, hard_state, entries });
-        Ok(Recovered { storage, records, position, group, cut })
+        Ok(Recovered { storage, records, position, group, truncated_bytes })
     }
 
     /// Returns the directory that contains the files.
@@ -287,10 +288,11 @@ impl Storage {
         let written = self
             .log
             .write_all_at(bytes, self.len)
-            .map_err(|error| failed("write", &self.log_path, error));
-        let synced = written
-            .and_then(|()| self.log.sync().map_err(|error| failed("sync", &self.log_path, error)));
-        self.keep_poison(synced)?;
+            .map_err(|error| io_error("write", &self.log_path, error));
+        let synced = written.and_then(|()| {
+            self.log.sync().map_err(|error| io_error("sync", &self.log_path, error))
+        });
+        self.poison_on_error(synced)?;
         self.len += bytes.len() as u64;
         Ok(())
     }
@@ -308,7 +310,7 @@ impl Storage {
     /// Returns `Io` if the files cannot be written, and `Poisoned` after an earlier write error.
     pub fn put_snapshot(&mut self, records: &[Record], position: LogPosition) -> Result<()> {
         assert!(self.writes.is_none(), "a group member cannot write a standalone snapshot");
-        self.begin_again(&Beginning { records, position, group: None })
+        self.rotate(&Checkpoint { records, position, group: None })
     }
 
     /// Durably replaces the log and snapshot of a group member, converting a standalone member to
@@ -324,42 +326,42 @@ impl Storage {
         position: LogPosition,
         rest: &Write,
     ) -> Result<()> {
-        self.begin_again(&Beginning { records, position, group: Some((meta, rest)) })
+        self.rotate(&Checkpoint { records, position, group: Some((meta, rest)) })
     }
 
-    fn begin_again(&mut self, beginning: &Beginning<'_>) -> Result<()> {
+    fn rotate(&mut self, checkpoint: &Checkpoint<'_>) -> Result<()> {
         self.check_poison()?;
-        assert!(self.position <= beginning.position, "a snapshot must not be behind the log");
+        assert!(self.position <= checkpoint.position, "a snapshot must not be behind the log");
         let (fs, sequence) = (Arc::clone(&self.fs), self.sequence + 1);
-        let begun = Storage::begin_log(fs, &self.dir, sequence, self.log_bytes, beginning);
+        let created = Storage::create_log(fs, &self.dir, sequence, self.log_bytes, checkpoint);
         let old_path = self.log_path.clone();
-        *self = self.keep_poison(begun)?;
+        *self = self.poison_on_error(created)?;
         // If this fails, the file is removed at the next startup.
         let _ = self.fs.remove(&old_path);
         Ok(())
     }
 
-    fn begin_log(
+    fn create_log(
         fs: Arc<dyn Fs>,
         dir: &Path,
         sequence: u64,
         log_bytes: u64,
-        beginning: &Beginning<'_>,
+        checkpoint: &Checkpoint<'_>,
     ) -> Result<Storage> {
-        let Beginning { records, position, group } = *beginning;
+        let Checkpoint { records, position, group } = *checkpoint;
         let log_path = dir.join(log_name(sequence));
-        let form = if group.is_some() { Form::Group } else { Form::Alone };
+        let form = if group.is_some() { FileFormat::Group } else { FileFormat::Standalone };
         let mut bytes = format::encode_log_header(form, sequence, position);
         if let Some((_, rest)) = group {
             bytes.extend(format::encode_write(0, rest));
         }
-        let log = begin_file(&*fs, dir, &log_path, &bytes)
-            .map_err(|error| failed("creation", &log_path, error))?;
+        let log = create_file(&*fs, dir, &log_path, &bytes)
+            .map_err(|error| io_error("creation", &log_path, error))?;
         let snapshot_path = dir.join(SNAPSHOT_FILE);
         let meta = group.map(|(meta, _)| meta);
         let snapshot = format::encode_snapshot(sequence, records, position, meta);
         fs.replace(&snapshot_path, &snapshot)
-            .map_err(|error| failed("write", &snapshot_path, error))?;
+            .map_err(|error| io_error("write", &snapshot_path, error))?;
         Ok(Storage {
             fs,
             dir: dir.to_owned(),
@@ -382,7 +384,7 @@ impl Storage {
         }
     }
 
-    fn keep_poison<T>(&mut self, result: Result<T>) -> Result<T> {
+    fn poison_on_error<T>(&mut self, result: Result<T>) -> Result<T> {
         if let Err(error) = &result {
             self.poisoned = Some(Arc::new(error.clone()));
         }
@@ -390,7 +392,7 @@ impl Storage {
     }
 }
 
-fn begin_file(fs: &dyn Fs, dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<Arc<dyn File>> {
+fn create_file(fs: &dyn Fs, dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<Arc<dyn File>> {
     let file = fs.open(path)?;
     file.set_len(0)?;
     file.write_all_at(bytes, 0)?;
@@ -414,7 +416,7 @@ fn make_durable(log: &dyn File, bytes: &[u8], replayed: &Replayed) -> io::Result
 
 /// Reads a required file. A missing file is reported as corruption.
 fn read(fs: &dyn Fs, path: &Path) -> Result<Vec<u8>> {
-    let bytes = fs.read(path).map_err(|error| failed("read", path, error))?;
+    let bytes = fs.read(path).map_err(|error| io_error("read", path, error))?;
     bytes.ok_or_else(|| Error::Corrupt {
         path: path.to_owned(),
         detail: "the file is missing".into(),
@@ -424,11 +426,11 @@ fn read(fs: &dyn Fs, path: &Path) -> Result<Vec<u8>> {
 /// Removes log files that the snapshot does not refer to, and partially written snapshots.
 fn remove_leftovers(fs: &dyn Fs, dir: &Path, sequence: u64) -> Result<()> {
     let current = log_name(sequence);
-    for path in fs.list(dir).map_err(|error| failed("read", dir, error))? {
+    for path in fs.list(dir).map_err(|error| io_error("read", dir, error))? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_old_log = name.starts_with(LOG_PREFIX) && name != *current;
         if is_old_log || name == "SNAPSHOT.tmp" {
-            fs.remove(&path).map_err(|error| failed("removal", &path, error))?;
+            fs.remove(&path).map_err(|error| io_error("removal", &path, error))?;
         }
     }
     Ok(())
@@ -438,7 +440,7 @@ fn log_name(sequence: u64) -> String {
     format!("{LOG_PREFIX}{sequence}")
 }
 
-fn failed(operation: &'static str, path: &Path, error: io::Error) -> Error {
+fn io_error(operation: &'static str, path: &Path, error: io::Error) -> Error {
     Error::Io { operation, path: path.to_owned(), source: Arc::new(error) }
 }
 

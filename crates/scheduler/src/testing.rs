@@ -7,7 +7,8 @@ use runtime::Rng;
 use types::{Peer, PeerId, PeerRole, RegionId, StoreId};
 
 use crate::{
-    Instruction, OperatorInfo, PeerChange, PeerChangeKind, Refusal, RegionInfo, Scheduler, Status,
+    FilterReason, Instruction, OperatorInfo, PeerChange, PeerChangeKind, RegionInfo, Scheduler,
+    Status,
     balance::{balance_leader, balance_region},
     checker,
     cluster::{Load, is_joint},
@@ -16,7 +17,7 @@ use crate::{
 
 /// The scheduling decision to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Question {
+pub enum Decision {
     /// Runs the checkers on a region.
     Replicas(RegionId),
     /// Runs the region balancer.
@@ -27,7 +28,7 @@ pub enum Question {
 
 /// A store load that overrides the one computed from the known regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pretended {
+pub struct LoadOverride {
     /// The total size of the store's regions in bytes.
     pub weight: u64,
     /// The number of leaders on the store.
@@ -38,25 +39,25 @@ pub struct Pretended {
 /// it. New peers get id 0.
 pub fn decide(
     scheduler: &Scheduler,
-    question: Question,
-    pretended: &BTreeMap<StoreId, Pretended>,
+    decision: Decision,
+    overrides: &BTreeMap<StoreId, LoadOverride>,
     rng: &mut Rng,
 ) -> Option<OperatorInfo> {
-    let mut picture = scheduler.picture();
-    let load = |held: &Pretended| Load {
+    let mut view = scheduler.view();
+    let load = |held: &LoadOverride| Load {
         weight: held.weight.cast_signed(),
         leaders: held.leaders.cast_signed(),
         ..Load::default()
     };
-    picture.pretend(&pretended.iter().map(|(id, held)| (*id, load(held))).collect());
-    let plan = match question {
-        Question::Replicas(id) => checker::check(&picture, picture.regions.get(id)?),
-        Question::BalanceRegion => balance_region(&picture, rng),
-        Question::BalanceLeader => balance_leader(&picture, rng),
+    view.override_loads(&overrides.iter().map(|(id, held)| (*id, load(held))).collect());
+    let plan = match decision {
+        Decision::Replicas(id) => checker::check(&view, view.regions.get(id)?),
+        Decision::BalanceRegion => balance_region(&view, rng),
+        Decision::BalanceLeader => balance_leader(&view, rng),
     }?;
-    let region = picture.regions.get(plan.region)?;
-    let steps = build(&plan, region, &picture, PeerId(0))?;
-    let draft = Draft { steps, rests_on: crate::LogPosition::default() };
+    let region = view.regions.get(plan.region)?;
+    let steps = build(&plan, region, &view, PeerId(0))?;
+    let draft = Draft { steps, depends_on: crate::LogPosition::default() };
     let operator = Operator::new(&plan, draft, region.region.epoch, Duration::ZERO);
     Some(operator.info(Status::Running))
 }
@@ -68,9 +69,13 @@ pub fn set_time(scheduler: &mut Scheduler, now: Duration) {
 
 /// Returns the reasons, if any, why a store cannot receive a peer, give up a peer, and receive a
 /// leader, in that order.
-pub fn refusals(scheduler: &Scheduler, store: StoreId) -> [Option<Refusal>; 3] {
-    let picture = scheduler.picture();
-    [picture.refuses_peer(store), picture.refuses_removal(store), picture.refuses_leader(store)]
+pub fn filter_reasons(scheduler: &Scheduler, store: StoreId) -> [Option<FilterReason>; 3] {
+    let view = scheduler.view();
+    [
+        view.filter_peer_target(store),
+        view.filter_peer_source(store),
+        view.filter_leader_target(store),
+    ]
 }
 
 /// Applies an instruction to a region as if its leader had executed it immediately. If
@@ -119,13 +124,13 @@ fn change_peer(
 ) -> Result<(), &'static str> {
     let PeerChange { kind, peer } = change;
     let is_leader = info.leader.is_some_and(|leader| leader.id == peer.id);
-    let there = info.region.peers.iter().position(|known| known.id == peer.id);
+    let position = info.region.peers.iter().position(|known| known.id == peer.id);
     let is_taken = info.region.peer_on(peer.store_id).is_some_and(|known| known.id != peer.id);
-    match (kind, there) {
+    match (kind, position) {
         (PeerChangeKind::Remove, None) => return Err("peer not found"),
         (PeerChangeKind::Remove, Some(_)) if is_leader => return Err("cannot remove the leader"),
-        (PeerChangeKind::Remove, Some(place)) => {
-            info.region.peers.remove(place);
+        (PeerChangeKind::Remove, Some(index)) => {
+            info.region.peers.remove(index);
             info.pending_peers.retain(|pending| pending.id != peer.id);
             info.down_peers.retain(|(down, _)| down.id != peer.id);
         }
@@ -136,8 +141,8 @@ fn change_peer(
             info.region.peers.push(peer);
             info.pending_peers.extend(new_peers_lag.then_some(peer));
         }
-        (PeerChangeKind::Voter, Some(place)) => {
-            let known = &mut info.region.peers[place];
+        (PeerChangeKind::Voter, Some(index)) => {
+            let known = &mut info.region.peers[index];
             if known.role == PeerRole::Voter {
                 return Err("the peer is already a voter");
             }
@@ -162,12 +167,12 @@ fn enter_joint(info: &mut RegionInfo, change: PeerChange) -> Result<(), &'static
 }
 
 fn leave_joint(info: &mut RegionInfo) -> Result<(), &'static str> {
-    let leads = |peer: &Peer| info.leader.is_some_and(|leader| leader.id == peer.id);
+    let is_leader = |peer: &Peer| info.leader.is_some_and(|leader| leader.id == peer.id);
     let peers = &info.region.peers;
     if !info.is_joint() {
         return Err("the region is not in a joint state");
     }
-    if peers.iter().any(|peer| peer.role == PeerRole::DemotingVoter && leads(peer)) {
+    if peers.iter().any(|peer| peer.role == PeerRole::DemotingVoter && is_leader(peer)) {
         return Err("cannot demote the leader");
     }
     for peer in info.region.peers.iter_mut().filter(|peer| is_joint(peer.role)) {

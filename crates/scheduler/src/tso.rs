@@ -36,10 +36,10 @@ const WINDOW_MIN: Duration = Duration::from_millis(100);
 
 /// The largest forward clock jump that is slewed. A larger jump is applied immediately, since it is
 /// not a small adjustment and slewing would take over ten days.
-const GENTLE_MAX: Duration = Duration::from_secs(24 * 3600);
+const SLEW_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The smallest clock correction that is worth persisting across restarts.
-const REMEMBERED_MIN: Duration = Duration::from_secs(1);
+const CORRECTION_MIN: Duration = Duration::from_secs(1);
 
 /// The timestamp oracle.
 #[derive(Clone, Debug, Default)]
@@ -52,18 +52,18 @@ pub(crate) struct Oracle {
     /// The exclusive end of the window, in Unix milliseconds.
     window_end_ms: u64,
     /// The last computed TSO time. `None` until it is first needed after startup.
-    time: Option<Moment>,
+    time: Option<TimeSample>,
     /// The last persisted clock correction.
     correction: Option<Correction>,
     /// Whether any timestamps were allocated since the window was last extended.
     in_use: bool,
     /// The leader's TSO time as estimated by this follower, used if it becomes the leader.
-    heard: Option<Moment>,
+    leader_time: Option<TimeSample>,
 }
 
 /// A TSO time and the monotonic time at which it was computed.
 #[derive(Clone, Copy, Debug)]
-struct Moment {
+struct TimeSample {
     monotonic: Duration,
     /// The TSO time since the Unix epoch.
     time: Duration,
@@ -86,7 +86,7 @@ impl Correction {
 
 /// The reason why a timestamp allocation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum AllocError {
     /// The window must first be extended to `end_ms`. No timestamps were allocated.
     NeedWindow {
         /// The required end of the window.
@@ -103,24 +103,24 @@ pub(crate) enum Refusal {
 impl Oracle {
     /// Allocates `count` consecutive timestamps with the same physical time and returns the last
     /// one.
-    pub(crate) fn allocate(&mut self, now: Now, count: u32) -> Result<TimeStamp, Refusal> {
+    pub(crate) fn allocate(&mut self, now: Now, count: u32) -> Result<TimeStamp, AllocError> {
         if count == 0 || TSO_COUNT_MAX < count {
-            return Err(Refusal::Count);
+            return Err(AllocError::Count);
         }
-        let time_ms = self.follow(now);
+        let time_ms = self.advance_time(now);
         let (mut physical_ms, mut logical) = self.next_in(time_ms);
         if LOGICAL_END <= logical + u64::from(count) {
             physical_ms += 1;
             logical = 0;
         }
         if PHYSICAL_END <= physical_ms.saturating_add(millis(TSO_WINDOW)) {
-            return Err(Refusal::Exhausted);
+            return Err(AllocError::Exhausted);
         }
         if time_ms.saturating_add(millis(TSO_AHEAD_MAX)) < physical_ms {
-            return Err(Refusal::TooFarAhead);
+            return Err(AllocError::TooFarAhead);
         }
         if self.window_end_ms <= physical_ms {
-            return Err(Refusal::NeedWindow { end_ms: window_for(physical_ms, time_ms) });
+            return Err(AllocError::NeedWindow { end_ms: window_for(physical_ms, time_ms) });
         }
         let last = TimeStamp::compose(physical_ms, logical + u64::from(count));
         assert!(self.last_timestamp() < last, "timestamps must be strictly increasing");
@@ -132,8 +132,8 @@ impl Oracle {
     /// Returns the end of the next window if it should be persisted now, before requests have to
     /// wait for it. That is the case once the current window has been used and is half over. An
     /// idle oracle writes nothing.
-    pub(crate) fn wanted_window(&mut self, now: Now) -> Option<u64> {
-        let time_ms = self.follow(now);
+    pub(crate) fn next_window(&mut self, now: Now) -> Option<u64> {
+        let time_ms = self.advance_time(now);
         let (physical_ms, _) = self.next_in(time_ms);
         let end_ms = window_for(physical_ms, time_ms);
         let runs_out = self.window_end_ms < end_ms - (end_ms - physical_ms) / 2;
@@ -153,19 +153,19 @@ impl Oracle {
     /// local wall clock.
     pub(crate) fn restart(&mut self) {
         (self.physical_ms, self.logical) = (self.physical_ms.max(self.window_end_ms), 0);
-        self.time = self.heard;
+        self.time = self.leader_time;
     }
 
     /// Estimates the leader's TSO time from a window that it persisted. The estimate is accurate to
     /// about 100 ms.
-    pub(crate) fn hear_of_window(&mut self, now: Now, window_end_ms: u64) {
+    pub(crate) fn observe_window(&mut self, now: Now, window_end_ms: u64) {
         let time = Duration::from_millis(window_end_ms).saturating_sub(TSO_WINDOW);
-        self.heard = Some(Moment { monotonic: now.monotonic, time });
+        self.leader_time = Some(TimeSample { monotonic: now.monotonic, time });
     }
 
     /// Skips all timestamps up to and including `ts`, even if that moves past the end of the
     /// window.
-    pub(crate) fn begin_after(&mut self, ts: TimeStamp) {
+    pub(crate) fn skip_past(&mut self, ts: TimeStamp) {
         if self.last_timestamp() < ts {
             (self.physical_ms, self.logical) = (ts.physical_ms() + 1, 0);
             self.time = None;
@@ -173,7 +173,7 @@ impl Oracle {
     }
 
     /// Returns whether resuming allocation after `ts` would leave ample timestamps.
-    pub(crate) fn may_follow(&self, ts: TimeStamp) -> bool {
+    pub(crate) fn can_resume_after(&self, ts: TimeStamp) -> bool {
         ts.physical_ms() < PHYSICAL_END / 2
     }
 
@@ -191,12 +191,12 @@ impl Oracle {
     /// or if the last window is so recent that the clock has not passed its end.
     pub(crate) fn is_ahead_of_clock(&self, now: Now) -> bool {
         let clock = Duration::from_millis(now.wall_ms);
-        now.wall_ms <= self.physical_ms || clock + REMEMBERED_MIN < self.time_at(now)
+        now.wall_ms <= self.physical_ms || clock + CORRECTION_MIN < self.time_at(now)
     }
 
     /// Advances and returns the TSO time in Unix milliseconds.
     pub(crate) fn time_ms(&mut self, now: Now) -> u64 {
-        self.follow(now)
+        self.advance_time(now)
     }
 
     /// Converts a monotonic time to TSO time in Unix milliseconds. Clients compare the result with
@@ -208,11 +208,11 @@ impl Oracle {
 
     /// Returns a clock correction to persist if TSO time is slewing forwards and the last persisted
     /// correction no longer predicts it.
-    pub(crate) fn wanted_correction(&mut self, now: Now) -> Option<Correction> {
-        let time_ms = self.follow(now);
+    pub(crate) fn next_correction(&mut self, now: Now) -> Option<Correction> {
+        let time_ms = self.advance_time(now);
         let found = Correction { time_ms, clock_ms: now.wall_ms };
-        let expected = self.goes_on(Duration::from_millis(now.wall_ms));
-        let is_expected = millis(expected).abs_diff(time_ms) < millis(REMEMBERED_MIN);
+        let expected = self.extrapolate(Duration::from_millis(now.wall_ms));
+        let is_expected = millis(expected).abs_diff(time_ms) < millis(CORRECTION_MIN);
         (time_ms < now.wall_ms && !is_expected).then_some(found)
     }
 
@@ -232,12 +232,12 @@ impl Oracle {
     }
 
     /// Advances the TSO time and returns it in milliseconds.
-    fn follow(&mut self, now: Now) -> u64 {
+    fn advance_time(&mut self, now: Now) -> u64 {
         let time = self.time_at(now);
         // Do not store a time that overflows a timestamp, so that the oracle recovers once the
         // clock is fixed.
         if millis(time) < PHYSICAL_END - millis(TSO_WINDOW) {
-            self.time = Some(Moment { monotonic: now.monotonic, time });
+            self.time = Some(TimeSample { monotonic: now.monotonic, time });
         }
         millis(time)
     }
@@ -248,23 +248,23 @@ impl Oracle {
         let Some(last) = self.time else {
             // TSO time had reached at least this point before the restart.
             let before = Duration::from_millis(self.physical_ms).saturating_sub(TSO_WINDOW);
-            return self.goes_on(clock).max(before);
+            return self.extrapolate(clock).max(before);
         };
         let passed = now.monotonic.saturating_sub(last.monotonic);
         let (earliest, latest) = (last.time + passed * 9 / 10, last.time + passed * 11 / 10);
         if mutant!("timestamps_jump_with_the_clock") {
             return clock.max(last.time);
         }
-        if latest + GENTLE_MAX < clock { clock } else { clock.clamp(earliest, latest) }
+        if latest + SLEW_MAX < clock { clock } else { clock.clamp(earliest, latest) }
     }
 
     /// Predicts the TSO time at wall-clock time `clock`, assuming continuous slewing since the last
     /// persisted correction.
-    fn goes_on(&self, clock: Duration) -> Duration {
+    fn extrapolate(&self, clock: Duration) -> Duration {
         let Some(correction) = self.correction else { return clock };
         let since = clock.checked_sub(Duration::from_millis(correction.clock_ms));
         match since.map(|passed| Duration::from_millis(correction.time_ms) + passed * 11 / 10) {
-            Some(time) if clock <= time + GENTLE_MAX => time.min(clock),
+            Some(time) if clock <= time + SLEW_MAX => time.min(clock),
             // The clock has since been set back, or far forward again.
             _ => clock,
         }
@@ -293,9 +293,9 @@ mod tests {
     }
 
     /// Allocates timestamps, extending the window immediately if needed.
-    fn take(oracle: &mut Oracle, now: Now, count: u32) -> Result<TimeStamp, Refusal> {
+    fn take(oracle: &mut Oracle, now: Now, count: u32) -> Result<TimeStamp, AllocError> {
         match oracle.allocate(now, count) {
-            Err(Refusal::NeedWindow { end_ms }) => {
+            Err(AllocError::NeedWindow { end_ms }) => {
                 oracle.extend(end_ms);
                 oracle.allocate(now, count)
             }
@@ -312,35 +312,35 @@ mod tests {
     }
 
     #[test]
-    fn a_window_comes_first() {
+    fn allocation_requires_a_window() {
         let mut oracle = Oracle::default();
         let at = now(0, 10_000);
-        assert_eq!(oracle.allocate(at, 5), Err(Refusal::NeedWindow { end_ms: 13_000 }));
+        assert_eq!(oracle.allocate(at, 5), Err(AllocError::NeedWindow { end_ms: 13_000 }));
         assert_eq!(
             oracle.allocate(at, 5),
-            Err(Refusal::NeedWindow { end_ms: 13_000 }),
+            Err(AllocError::NeedWindow { end_ms: 13_000 }),
             "a failed allocation should not change the oracle"
         );
         oracle.extend(13_000);
         assert_eq!(oracle.allocate(at, 5).map(parts), Ok((10_000, 5)));
         assert_eq!(oracle.allocate(now(2_999, 12_999), 1).map(parts), Ok((12_999, 1)));
-        let refused = oracle.allocate(now(3_000, 13_000), 1);
-        assert_eq!(refused, Err(Refusal::NeedWindow { end_ms: 16_000 }));
+        let rejected = oracle.allocate(now(3_000, 13_000), 1);
+        assert_eq!(rejected, Err(AllocError::NeedWindow { end_ms: 16_000 }));
     }
 
     #[test]
-    fn a_batch_lies_in_one_millisecond() {
+    fn batch_does_not_span_milliseconds() {
         let mut oracle = Oracle::default();
         let at = now(0, 10_000);
         assert_eq!(take(&mut oracle, at, TSO_COUNT_MAX).map(parts), Ok((10_000, LOGICAL_END - 1)));
         assert_eq!(take(&mut oracle, at, 1).map(parts), Ok((10_001, 1)));
         assert_eq!(take(&mut oracle, at, TSO_COUNT_MAX).map(parts), Ok((10_002, LOGICAL_END - 1)));
-        assert_eq!(oracle.allocate(at, 0), Err(Refusal::Count));
-        assert_eq!(oracle.allocate(at, TSO_COUNT_MAX + 1), Err(Refusal::Count));
+        assert_eq!(oracle.allocate(at, 0), Err(AllocError::Count));
+        assert_eq!(oracle.allocate(at, TSO_COUNT_MAX + 1), Err(AllocError::Count));
     }
 
     #[test]
-    fn demand_runs_ahead_of_time_and_not_without_bound() {
+    fn timestamps_run_ahead_of_time_only_up_to_limit() {
         let mut oracle = Oracle::default();
         let bound = millis(TSO_AHEAD_MAX);
         let at = now(0, 10_000);
@@ -349,7 +349,7 @@ mod tests {
             last = ts.physical_ms();
         }
         assert_eq!(last, 10_000 + bound);
-        assert_eq!(take(&mut oracle, at, 1), Err(Refusal::TooFarAhead));
+        assert_eq!(take(&mut oracle, at, 1), Err(AllocError::TooFarAhead));
         assert_eq!(
             take(&mut oracle, now(1, 10_001), 7).map(parts),
             Ok((10_001 + bound, 7)),
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_back_is_waited_for_at_nine_tenths_of_the_pace() {
+    fn backward_clock_jump_is_slewed() {
         let mut oracle = Oracle::default();
         assert_eq!(physical(&mut oracle, now(0, 2 * HOUR)), 2 * HOUR);
         let set_back = |passed| now(passed, HOUR + passed);
@@ -367,12 +367,16 @@ mod tests {
             assert!(physical(&mut oracle, set_back(passed)).abs_diff(expected) <= 1, "{passed}");
         }
         for passed in [10 * HOUR + SECOND, 11 * HOUR] {
-            assert_eq!(physical(&mut oracle, set_back(passed)), HOUR + passed, "TSO time should match the wall clock again");
+            assert_eq!(
+                physical(&mut oracle, set_back(passed)),
+                HOUR + passed,
+                "TSO time should match the wall clock again"
+            );
         }
     }
 
     #[test]
-    fn a_clock_that_was_set_forward_is_followed_at_eleven_tenths_of_the_pace() {
+    fn forward_clock_jump_is_slewed() {
         let mut oracle = Oracle::default();
         assert_eq!(physical(&mut oracle, now(0, HOUR)), HOUR);
         let set_forward = |passed| now(passed, 2 * HOUR + passed);
@@ -384,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_more_than_a_day_ahead_is_followed_at_once() {
+    fn forward_jump_over_one_day_is_applied_immediately() {
         let mut oracle = Oracle::default();
         physical(&mut oracle, now(0, HOUR));
         assert_eq!(physical(&mut oracle, now(1, 25 * HOUR)), HOUR + 1);
@@ -392,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_begins_behind_the_window_whatever_the_clock_says() {
+    fn restart_resumes_after_window_regardless_of_clock() {
         let mut oracle = Oracle::default();
         take(&mut oracle, now(0, 10_000), 1).unwrap();
         for wall_ms in [0, 10_000, 13_000] {
@@ -405,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn many_restarts_do_not_carry_timestamps_away() {
+    fn repeated_restarts_do_not_cause_drift() {
         for set_back_by in [0, HOUR] {
             let mut oracle = Oracle::default();
             physical(&mut oracle, now(0, 2 * HOUR));
@@ -420,15 +424,19 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_goes_on_with_a_correction_that_was_recorded() {
+    fn restart_resumes_persisted_clock_correction() {
         let mut oracle = Oracle::default();
         physical(&mut oracle, now(0, HOUR));
-        assert_eq!(oracle.wanted_correction(now(0, HOUR)), None);
-        let recorded = oracle.wanted_correction(now(0, 2 * HOUR)).unwrap();
+        assert_eq!(oracle.next_correction(now(0, HOUR)), None);
+        let recorded = oracle.next_correction(now(0, 2 * HOUR)).unwrap();
         assert_eq!(recorded, Correction { time_ms: HOUR, clock_ms: 2 * HOUR });
         oracle.correct(recorded);
         let passed = HOUR / 2;
-        assert_eq!(oracle.wanted_correction(now(passed, 2 * HOUR + passed)), None, "the persisted correction should still predict TSO time");
+        assert_eq!(
+            oracle.next_correction(now(passed, 2 * HOUR + passed)),
+            None,
+            "the persisted correction should still predict TSO time"
+        );
         let before = physical(&mut oracle, now(passed, 2 * HOUR + passed));
         oracle.restart();
         let after = physical(&mut oracle, now(0, 2 * HOUR + passed));
@@ -439,33 +447,41 @@ mod tests {
     }
 
     #[test]
-    fn ages_are_found_by_comparing_timestamps_whatever_became_of_the_clock() {
+    fn ages_are_unaffected_by_clock_jumps() {
         let mut oracle = Oracle::default();
         physical(&mut oracle, now(SECOND, 2 * HOUR));
-        let heard = Duration::from_secs(1);
+        let heartbeat_at = Duration::from_secs(1);
         for clock in [2 * HOUR, HOUR, 4 * HOUR, 400 * HOUR] {
             let ts = physical(&mut oracle, now(11 * SECOND, clock));
-            assert_eq!(ts - oracle.time_of(heard), 10 * SECOND, "{clock}");
+            assert_eq!(ts - oracle.time_of(heartbeat_at), 10 * SECOND, "{clock}");
         }
     }
 
     #[test]
-    fn the_window_is_extended_in_time_and_only_if_it_is_used() {
+    fn window_is_extended_early_only_when_used() {
         let mut oracle = Oracle::default();
-        assert_eq!(oracle.wanted_window(now(0, 10_000)), None, "an idle oracle should not extend the window");
+        assert_eq!(
+            oracle.next_window(now(0, 10_000)),
+            None,
+            "an idle oracle should not extend the window"
+        );
         take(&mut oracle, now(0, 10_000), 1).unwrap();
-        assert_eq!(oracle.wanted_window(now(1_500, 11_500)), None);
-        assert_eq!(oracle.wanted_window(now(1_501, 11_501)), Some(14_501));
+        assert_eq!(oracle.next_window(now(1_500, 11_500)), None);
+        assert_eq!(oracle.next_window(now(1_501, 11_501)), Some(14_501));
         oracle.extend(14_501);
-        assert_eq!(oracle.wanted_window(now(4_501, 14_501)), None, "an unused window should not be extended");
+        assert_eq!(
+            oracle.next_window(now(4_501, 14_501)),
+            None,
+            "an unused window should not be extended"
+        );
     }
 
     #[test]
-    fn the_end_of_time_is_refused_as_long_as_the_clock_shows_it() {
+    fn overflowing_clock_is_rejected_until_fixed() {
         let mut oracle = Oracle::default();
         for wall_ms in [PHYSICAL_END - 3000, PHYSICAL_END, u64::MAX] {
-            assert_eq!(oracle.allocate(now(0, wall_ms), 1), Err(Refusal::Exhausted));
-            assert_eq!(oracle.wanted_window(now(0, wall_ms)), None);
+            assert_eq!(oracle.allocate(now(0, wall_ms), 1), Err(AllocError::Exhausted));
+            assert_eq!(oracle.next_window(now(0, wall_ms)), None);
         }
         assert_eq!(physical(&mut oracle, now(0, HOUR)), HOUR);
         assert!(take(&mut oracle, now(0, PHYSICAL_END - 3001), 1).is_ok());

@@ -5,7 +5,7 @@ use std::{future::Future, net::SocketAddr, sync::Arc, time::Duration};
 use config::{ApiModeSource, Config, Machine, Roles, StartError, StopCause, bytes};
 use futures_util::future::BoxFuture;
 use rpc::{
-    admission::{large_requests::Aside, memory_quota::MemoryQuota},
+    admission::{large_requests::LargeRequestPool, memory_quota::MemoryQuota},
     monitoring::certificates,
     net::{acceptor::Access, listen::Phase},
     process::Process,
@@ -54,9 +54,10 @@ impl Ready {
 /// mistake would later look like a disk failure.
 fn check_data_dir(config: &Config) -> Result<(), StartError> {
     let existing = config.node.data_dir.ancestors().find(|path| path.exists());
-    match existing.filter(|path| !path.is_dir() && !config.keeps_nothing()) {
+    match existing.filter(|path| !path.is_dir() && !config.is_in_memory()) {
         Some(file) => {
-            let message = format!("node.data-dir must be a directory, but {} is a file", file.display());
+            let message =
+                format!("node.data-dir must be a directory, but {} is a file", file.display());
             Err(StartError::new(Code::InvalidSetting, message).with_remedy(
                 "pass a directory to --data; use --config-file for a configuration file",
             ))
@@ -118,7 +119,7 @@ impl Server {
             let mut waiting = None;
             loop {
                 match Server::start_parts(&config, roles, api_source, &access).await {
-                    Err(error) if !roles.scheduler && waiting::may_pass(&error, has_tls) => {
+                    Err(error) if !roles.scheduler && waiting::is_transient(&error, has_tls) => {
                         let begin = || Waiting::begin(Arc::new(RealClock::new()));
                         let waiting = waiting.get_or_insert_with(begin);
                         waiting.for_scheduler(&config, &access, error).await?;
@@ -139,9 +140,14 @@ impl Server {
         api_source: ApiModeSource,
         access: &Access,
     ) -> Result<Server, StartError> {
-        let aside = Aside::new(config.server.threads(Machine::processors()));
-        let answers = MemoryQuota::new(bytes(config.answer_memory()));
-        let process = Process { aside, answers, api_source, ..Process::new(access.clone()) };
+        let aside = LargeRequestPool::new(config.server.threads(Machine::processors()));
+        let answers = MemoryQuota::new(bytes(config.response_memory_quota()));
+        let process = Process {
+            large_request_pool: aside,
+            response_quota: answers,
+            api_source,
+            ..Process::new(access.clone())
+        };
         let mut tasks = JoinSet::new();
         let mut schedulers = Vec::new();
         if roles.scheduler {
@@ -154,7 +160,7 @@ impl Server {
             }
         }
         for scheduler in &schedulers {
-            schedulers.iter().for_each(|other| scheduler.meet(other));
+            schedulers.iter().for_each(|other| scheduler.add_route_to(other));
         }
         if let (Some(scheduler), true) = (schedulers.first(), roles.store) {
             scheduler.wait_for_leader().await;
@@ -229,12 +235,12 @@ impl Server {
     async fn stop_parts(mut self, deadline: Duration) {
         let stopping: Vec<StoreId> =
             self.stores.iter().map(|store| store.storage().ident().store_id).collect();
-        let handed_over = self.stores.iter().map(|store| store.hand_over(stopping.clone()));
-        futures_util::future::join_all(handed_over).await;
+        let transfers = self.stores.iter().map(|store| store.transfer_leaders(stopping.clone()));
+        futures_util::future::join_all(transfers).await;
         // Several schedulers in one process stop together, so transferring leadership between them
         // would be pointless.
         if let [scheduler] = &self.schedulers[..] {
-            scheduler.hand_over().await;
+            scheduler.resign().await;
         }
         self.process.phase.send_replace(Phase::Draining);
         for store in &self.stores {
@@ -250,11 +256,11 @@ impl Server {
         self.tasks.shutdown().await;
         let stores = std::mem::take(&mut self.stores);
         let schedulers = std::mem::take(&mut self.schedulers);
-        let aside = self.process.aside.clone();
+        let large_request_pool = self.process.large_request_pool.clone();
         // These calls block because they join threads. Store and scheduler threads may be in the
         // middle of an fsync.
         let stopped = tokio::task::spawn_blocking(move || {
-            aside.stop();
+            large_request_pool.stop();
             for store in stores {
                 store.stop();
             }

@@ -15,7 +15,7 @@ pub(crate) enum Command {
     Changes(Vec<Modify>),
     /// Deletes MVCC versions that no read at or above a GC safe point needs. Reads below the safe
     /// point are rejected from then on.
-    Collect {
+    Gc {
         /// The GC safe point.
         safe_point: TimeStamp,
         /// The deletions, applied in order.
@@ -48,7 +48,7 @@ pub(crate) struct CompareAndSwap {
 
 /// The result of a command or read index request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum CommandResult {
     /// The command was applied.
     Done,
     /// The compare-and-swap was evaluated.
@@ -80,7 +80,7 @@ impl Command {
         let len = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         match self {
             Command::Change(change) => change.size(),
-            Command::Changes(changes) | Command::Collect { changes, .. } => {
+            Command::Changes(changes) | Command::Gc { changes, .. } => {
                 changes.iter().map(Modify::size).sum()
             }
             Command::CompareAndSwap(cas) => cas.key.len() + len(&cas.expected) + len(&cas.new),
@@ -91,14 +91,14 @@ impl Command {
     /// Returns the smallest and largest stored key that the command touches. For a range deletion
     /// only the start key counts, since the whole range was already checked against the region.
     pub(crate) fn key_bounds(&self) -> Option<(Bytes, Bytes)> {
-        let of = |change: &Modify| match change {
+        let key_of = |change: &Modify| match change {
             Modify::Put { key, .. } | Modify::Delete { key, .. } => key.clone(),
             Modify::DeleteRange { range, .. } => range.start.clone(),
         };
         match self {
-            Command::Change(change) => Some((of(change), of(change))),
-            Command::Changes(changes) | Command::Collect { changes, .. } => {
-                bounds(changes.iter().map(of))
+            Command::Change(change) => Some((key_of(change), key_of(change))),
+            Command::Changes(changes) | Command::Gc { changes, .. } => {
+                bounds(changes.iter().map(key_of))
             }
             Command::CompareAndSwap(cas) => Some((cas.key.clone(), cas.key.clone())),
             Command::RemoveExpired { keys, .. } => bounds(keys.iter().map(|(_, key)| key.clone())),
@@ -107,13 +107,11 @@ impl Command {
 
     /// Returns whether the command only deletes data. Such commands are allowed on an almost full
     /// disk.
-    pub(crate) fn frees(&self) -> bool {
+    pub(crate) fn only_deletes(&self) -> bool {
         let removes = |change: &Modify| !matches!(change, Modify::Put { .. });
         match self {
             Command::Change(change) => removes(change),
-            Command::Changes(changes) | Command::Collect { changes, .. } => {
-                changes.iter().all(removes)
-            }
+            Command::Changes(changes) | Command::Gc { changes, .. } => changes.iter().all(removes),
             Command::CompareAndSwap(cas) => cas.new.is_none(),
             Command::RemoveExpired { .. } => true,
         }

@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_grow_together_and_what_lies_between_them_is_found() {
+    fn merges_ranges_and_finds_gaps() {
         let mut covered = Covered::default();
         assert_eq!(covered.first_gap(&KeyRange::all()), Some(KeyRange::all()));
         for (start, end) in [("b", "c"), ("f", "h"), ("c", "d"), ("e", "e")] {

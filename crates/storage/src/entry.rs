@@ -1,5 +1,5 @@
 //! The encoding of a command in a Raft log entry: `version u8 | kind u8 | fields`. See
-//! docs/formats.md for the full format.
+//! docs/internals/formats.md for the full format.
 //!
 //! Integers are big-endian and byte strings are length-prefixed (`types::codec`). All replicas
 //! decode the same bytes. An unknown version or kind stops the store, since skipping the command
@@ -36,7 +36,7 @@ pub(crate) fn encode(command: &Command) -> Bytes {
                 put_change(&mut writer, change);
             }
         }
-        Command::Collect { safe_point, changes } => {
+        Command::Gc { safe_point, changes } => {
             writer.u8(COLLECT).u64(safe_point.0).u32(count(changes.len()));
             for change in changes {
                 put_change(&mut writer, change);
@@ -59,14 +59,14 @@ pub(crate) fn encode(command: &Command) -> Bytes {
 
 /// Returns the length of [`encode`]'s output. It is only an estimate for a compare-and-swap.
 fn encoded_len(command: &Command) -> usize {
-    let of_change = |change: &Modify| match change {
+    let change_len = |change: &Modify| match change {
         Modify::Delete { .. } => 6 + change.size(),
         Modify::Put { .. } | Modify::DeleteRange { .. } => 10 + change.size(),
     };
     1 + match command {
-        Command::Change(change) => of_change(change),
-        Command::Changes(changes) => 5 + changes.iter().map(of_change).sum::<usize>(),
-        Command::Collect { changes, .. } => 13 + changes.iter().map(of_change).sum::<usize>(),
+        Command::Change(change) => change_len(change),
+        Command::Changes(changes) => 5 + changes.iter().map(change_len).sum::<usize>(),
+        Command::Gc { changes, .. } => 13 + changes.iter().map(change_len).sum::<usize>(),
         Command::CompareAndSwap(_) => 24 + command.size(),
         Command::RemoveExpired { keys, .. } => 13 + 5 * keys.len() + command.size(),
     }
@@ -81,7 +81,7 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<Command, DecodeError> {
     }
     let command = match reader.u8()? {
         CHANGES => Command::Changes(get_changes(bytes, &mut reader)?),
-        COLLECT => Command::Collect {
+        COLLECT => Command::Gc {
             safe_point: TimeStamp(reader.u64()?),
             changes: get_changes(bytes, &mut reader)?,
         },
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_only_a_newer_version_knows_is_not_called_damaged() {
+    fn unknown_command_is_reported_as_newer_not_corrupt() {
         for entry in
             [&[VERSION, COLLECT + 1][..], &[VERSION + 1, 0], &[VERSION, CHANGES, 0, 0, 0, 1, 9]]
         {
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_is_read_back() {
+    fn commands_round_trip() {
         let put = Modify::Put { cf: Cf::Write, key: bytes("k"), value: bytes("") };
         let delete = Modify::Delete { cf: Cf::Lock, key: bytes("k") };
         let range = Modify::DeleteRange { cf: Cf::Default, range: KeyRange::new("a", "") };
@@ -209,7 +209,7 @@ mod tests {
         let expired = vec![(Cf::Default, bytes("k")), (Cf::Write, bytes("l"))];
         for command in [
             Command::Change(put.clone()),
-            Command::Collect { safe_point: TimeStamp(9), changes: vec![delete.clone()] },
+            Command::Gc { safe_point: TimeStamp(9), changes: vec![delete.clone()] },
             Command::Changes(vec![put, delete, range]),
             Command::Changes(Vec::new()),
             Command::CompareAndSwap(cas),
@@ -219,14 +219,17 @@ mod tests {
             let is_conditional = matches!(command, Command::CompareAndSwap(_));
             assert!(is_conditional || encoded.len() == encoded_len(&command), "{command:?}");
             assert_eq!(decode(&encoded), Ok(command));
-            for cut in 0..encoded.len() {
-                assert!(decode(&encoded.slice(..cut)).is_err(), "entry truncated to {cut} bytes should not decode");
+            for len in 0..encoded.len() {
+                assert!(
+                    decode(&encoded.slice(..len)).is_err(),
+                    "entry truncated to {len} bytes should not decode"
+                );
             }
         }
     }
 
     #[test]
-    fn a_put_has_its_golden_bytes() {
+    fn put_matches_golden_bytes() {
         let put = Modify::Put { cf: Cf::Default, key: bytes("k"), value: bytes("vw") };
         let golden = [1, 0, 0, 0, 0, 0, 1, b'k', 0, 0, 0, 2, b'v', b'w'];
         assert_eq!(&encode(&Command::Change(put))[..], golden);
@@ -237,10 +240,10 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_of_versions_has_its_golden_bytes() {
+    fn gc_command_matches_golden_bytes() {
         let changes = vec![Modify::Delete { cf: Cf::Write, key: bytes("k") }];
         let golden = [1, 6, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 1, 1, 2, 0, 0, 0, 1, b'k'];
-        let collect = Command::Collect { safe_point: TimeStamp(9), changes };
+        let collect = Command::Gc { safe_point: TimeStamp(9), changes };
         assert_eq!(&encode(&collect)[..], golden);
     }
 }

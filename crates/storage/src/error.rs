@@ -27,7 +27,10 @@ pub enum Error {
         reason: String,
     },
     /// The request is for a different cluster, such as one that previously ran at this address.
-    #[error("cluster id mismatch: the request is for cluster {request}, but this store belongs to cluster {actual}")]
+    #[error(
+        "cluster id mismatch: the request is for cluster {request}, but this store belongs to \
+         cluster {actual}"
+    )]
     ClusterMismatch {
         /// The cluster ID in the request.
         request: ClusterId,
@@ -35,7 +38,10 @@ pub enum Error {
         actual: ClusterId,
     },
     /// The request's API version is incompatible with the cluster's API mode.
-    #[error("API version mismatch: the request uses {request:?}, but the cluster has storage.api = \"{mode}\"")]
+    #[error(
+        "API version mismatch: the request uses {request:?}, but the cluster has storage.api = \
+         \"{mode}\""
+    )]
     ApiVersionMismatch {
         /// The cluster's API mode.
         mode: ApiMode,
@@ -74,7 +80,7 @@ pub enum Error {
     /// The read is not covered by a leader lease, and must be retried with a read index
     /// ([`crate::Storage::view_by_index`]). This error is never sent to clients.
     #[error("leader lease expired: the read requires a read index")]
-    LeaseLapsed,
+    LeaseExpired,
     /// The storage engine failed or rejected the operation.
     #[error(transparent)]
     Engine(#[from] engine::Error),
@@ -86,7 +92,7 @@ impl Error {
         match self {
             Error::Region(error) => error.class(),
             Error::KeyModeConflict { .. } => ErrorClass::Conflict,
-            Error::KeyModeUnavailable { .. } | Error::LeaseLapsed => ErrorClass::BackOff,
+            Error::KeyModeUnavailable { .. } | Error::LeaseExpired => ErrorClass::BackOff,
             Error::Engine(error) => error.class(),
             Error::ClusterMismatch { .. }
             | Error::ApiVersionMismatch { .. }
@@ -113,7 +119,7 @@ impl Error {
             Error::KeyTooLarge { .. } => Code::KeyTooLarge,
             Error::ValueTooLarge { .. } => Code::ValueTooLarge,
             Error::InvalidRequest(_) => Code::InvalidRequest,
-            Error::LeaseLapsed => Code::ServerIsBusy,
+            Error::LeaseExpired => Code::ServerIsBusy,
             Error::Engine(error) => error.code(),
         }
     }

@@ -22,7 +22,7 @@ pub(crate) struct Cursor {
 
 /// The result of one scan batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct ScanBatch {
     /// The expired keys, which are candidates for deletion.
     pub(crate) expired: Vec<(Cf, Bytes)>,
     /// The number of keys examined.
@@ -51,8 +51,8 @@ pub(crate) fn find(
     cursor: Option<Cursor>,
     keys_max: usize,
     now_ms: u64,
-) -> Result<Found, engine::Error> {
-    let mut found = Found::default();
+) -> Result<ScanBatch, engine::Error> {
+    let mut found = ScanBatch::default();
     let mut removed_bytes = 0;
     let (first, mut start) =
         cursor.map_or((Cf::Default, Bytes::new()), |cursor| (cursor.cf, cursor.key));
@@ -68,7 +68,10 @@ pub(crate) fn find(
             }
             found.examined += 1;
             let parts = value::decode(layout.api(), iter.value());
-            if parts.map_err(|error| value::damaged(cf, iter.key(), error))?.is_expired(now_ms) {
+            if parts
+                .map_err(|error| value::corruption_error(cf, iter.key(), error))?
+                .is_expired(now_ms)
+            {
                 removed_bytes += iter.key().len();
                 found.expired.push((cf, iter.key_bytes()));
             }

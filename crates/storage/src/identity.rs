@@ -1,16 +1,16 @@
-//! A store's identity and initial regions, persisted in [`Family::Meta`].
+//! A store's identity and initial regions, persisted in [`ColumnFamily::Meta`].
 //!
 //! Keys have the form `region id u64 | kind u8`. There is no region 0, so that ID is used for
 //! store-wide records. Values are `types::codec` records with a length, CRC32C and version. See
-//! docs/formats.md for the full format.
+//! docs/internals/formats.md for the full format.
 //!
 //! The initial regions are written at epoch 1/1, without a Raft log or apply state. The store adds
 //! those on its first start.
 
-use engine::{Engine, Family, WriteBatch};
+use engine::{ColumnFamily, Engine, WriteBatch};
 use raftstore::state::{self, PeerState, RegionState, meta_key, payload, record};
 use types::{
-    ApiMode, Bytes, ClusterId, KeyMode, KeyRange, Region, RegionId, Standing, StoreId,
+    ApiMode, Bytes, ClusterId, KeyMode, KeyRange, Region, RegionId, RegistrationState, StoreId,
     codec::{DecodeError, Writer},
     key,
 };
@@ -20,7 +20,7 @@ use crate::Result;
 /// The key kinds of store-wide records.
 const STORE_IDENT: u8 = 0x10;
 const KEY_MODE: u8 = 0x11;
-const STANDING: u8 = 0x12;
+const REGISTRATION_STATE: u8 = 0x12;
 
 /// The pseudo region ID of store-wide records.
 const STORE: RegionId = RegionId(0);
@@ -74,7 +74,7 @@ pub fn bootstrap_ranges(api: ApiMode) -> Vec<KeyRange> {
 /// Writes the identity and initial regions of a new store in one batch, and fsyncs it.
 pub fn bootstrap(engine: &dyn Engine, ident: &StoreIdent, regions: &[Region]) -> Result<()> {
     let mut batch = WriteBatch::new();
-    batch.put(Family::Meta, meta_key(STORE, STORE_IDENT), encode_ident(ident));
+    batch.put(ColumnFamily::Meta, meta_key(STORE, STORE_IDENT), encode_ident(ident));
     for region in regions {
         let state = RegionState { state: PeerState::Normal, region: region.clone() };
         state::put_region_state(&mut batch, &state);
@@ -85,7 +85,7 @@ pub fn bootstrap(engine: &dyn Engine, ident: &StoreIdent, regions: &[Region]) ->
 }
 
 /// Durably deletes initial regions that were never registered with the scheduler.
-pub fn forget_regions(engine: &dyn Engine, regions: &[Region]) -> Result<()> {
+pub fn delete_regions(engine: &dyn Engine, regions: &[Region]) -> Result<()> {
     let mut batch = WriteBatch::new();
     for region in regions {
         state::delete_region_state(&mut batch, region.id);
@@ -114,21 +114,24 @@ pub(crate) fn missing() -> crate::Error {
 }
 
 /// Loads the store's registration state, or returns `None` if none has been saved.
-pub fn load_standing(engine: &dyn Engine) -> Result<Option<Standing>> {
+pub fn load_registration_state(engine: &dyn Engine) -> Result<Option<RegistrationState>> {
     let read = |bytes: &[u8]| {
         let mut reader = payload(bytes)?;
-        let standing = Standing::decode(&mut reader)?;
-        reader.finish().map(|()| standing)
+        let registration = RegistrationState::decode(&mut reader)?;
+        reader.finish().map(|()| registration)
     };
-    Ok(state::read(&*engine.snapshot()?, &meta_key(STORE, STANDING), read)?)
+    Ok(state::read(&*engine.snapshot()?, &meta_key(STORE, REGISTRATION_STATE), read)?)
 }
 
 /// Durably saves the store's registration state.
-pub fn save_standing(engine: &dyn Engine, standing: &Standing) -> Result<()> {
+pub fn save_registration_state(
+    engine: &dyn Engine,
+    registration: &RegistrationState,
+) -> Result<()> {
     let mut payload = Writer::new();
-    standing.encode_into(&mut payload);
+    registration.encode_into(&mut payload);
     let mut batch = WriteBatch::new();
-    batch.put(Family::Meta, meta_key(STORE, STANDING), record(&payload.finish()));
+    batch.put(ColumnFamily::Meta, meta_key(STORE, REGISTRATION_STATE), record(&payload.finish()));
     engine.write(batch)?;
     engine.sync()?;
     Ok(())
@@ -136,7 +139,7 @@ pub fn save_standing(engine: &dyn Engine, standing: &Standing) -> Result<()> {
 
 /// Adds a record of the pinned key mode to `batch`.
 pub(crate) fn record_key_mode(batch: &mut WriteBatch, mode: KeyMode) {
-    batch.put(Family::Meta, meta_key(STORE, KEY_MODE), encode_key_mode(mode));
+    batch.put(ColumnFamily::Meta, meta_key(STORE, KEY_MODE), encode_key_mode(mode));
 }
 
 fn encode_ident(ident: &StoreIdent) -> Vec<u8> {
@@ -198,39 +201,39 @@ mod tests {
     }
 
     /// Returns a record's payload. `types::codec` has its own golden tests for the framing.
-    fn golden(record: &[u8]) -> Vec<u8> {
+    fn record_payload(record: &[u8]) -> Vec<u8> {
         let (version, payload, read) = codec::get_record(record).unwrap();
         assert_eq!((version, read), (1, record.len()));
         payload.to_vec()
     }
 
     #[test]
-    fn keys_have_their_golden_bytes() {
+    fn keys_match_golden_bytes() {
         assert_eq!(&meta_key(STORE, STORE_IDENT)[..], [0, 0, 0, 0, 0, 0, 0, 0, 0x10]);
         assert_eq!(&meta_key(STORE, KEY_MODE)[..], [0, 0, 0, 0, 0, 0, 0, 0, 0x11]);
     }
 
     #[test]
-    fn records_have_their_golden_bytes() {
+    fn records_match_golden_bytes() {
         assert_eq!(
-            golden(&encode_ident(&ident())),
+            record_payload(&encode_ident(&ident())),
             [0, 0, 0, 0, 0, 0, 0x11, 0x22, 0, 0, 0, 0, 0, 0, 0, 3, 2]
         );
-        assert_eq!(golden(&encode_key_mode(KeyMode::Raw)), [1]);
-        assert_eq!(golden(&encode_key_mode(KeyMode::Txn)), [2]);
+        assert_eq!(record_payload(&encode_key_mode(KeyMode::Raw)), [1]);
+        assert_eq!(record_payload(&encode_key_mode(KeyMode::Txn)), [2]);
         // Also check the length prefix of one record.
         assert_eq!(encode_key_mode(KeyMode::Raw)[..4], [0, 0, 0, 2]);
     }
 
     #[test]
-    fn a_newer_record_is_refused() {
+    fn newer_record_version_is_rejected() {
         let mut newer = Vec::new();
         codec::put_record(&mut newer, 2, &[1]);
         assert_eq!(decode_key_mode(&newer), Err(DecodeError::Newer { found: 2, known: 1 }));
     }
 
     #[test]
-    fn a_new_store_is_found_again_after_a_crash() {
+    fn bootstrap_survives_crash() {
         let engine = MemoryEngine::with_journal();
         assert_eq!(load(&engine).unwrap(), None);
         bootstrap(&engine, &ident(), &[region()]).unwrap();
@@ -246,20 +249,21 @@ mod tests {
     }
 
     #[test]
-    fn a_standing_is_found_again_after_a_crash_and_has_its_golden_bytes() {
+    fn registration_state_survives_crash_and_matches_golden_bytes() {
         let engine = MemoryEngine::with_journal();
-        assert_eq!(load_standing(&engine).unwrap(), None);
-        let mut standing = Standing { level: Standing::SINCE, ..Standing::default() };
-        standing.propose(0x0a);
-        standing.confirm();
-        standing.propose(0x0b);
-        save_standing(&engine, &standing).unwrap();
+        assert_eq!(load_registration_state(&engine).unwrap(), None);
+        let mut registration =
+            RegistrationState { level: RegistrationState::SINCE, ..RegistrationState::default() };
+        registration.propose(0x0a);
+        registration.confirm();
+        registration.propose(0x0b);
+        save_registration_state(&engine, &registration).unwrap();
         let engine = engine.crash(&mut runtime::Rng::new(1));
-        assert_eq!(load_standing(&engine).unwrap(), Some(standing));
+        assert_eq!(load_registration_state(&engine).unwrap(), Some(registration));
 
-        let key = meta_key(STORE, STANDING);
+        let key = meta_key(STORE, REGISTRATION_STATE);
         assert_eq!(&key[..], [0, 0, 0, 0, 0, 0, 0, 0, 0x12]);
-        let stored = engine.snapshot().unwrap().get(Family::Meta, &key).unwrap().unwrap();
+        let stored = engine.snapshot().unwrap().get(ColumnFamily::Meta, &key).unwrap().unwrap();
         let (counter, number) = ([0, 0, 0, 0, 0, 0, 0], [0, 0, 0, 0, 0, 0, 0]);
         let expected: Vec<u8> = [
             &[0, 0, 0, 2][..],
@@ -274,11 +278,11 @@ mod tests {
             &[0x0b],
         ]
         .concat();
-        assert_eq!(golden(&stored), expected);
+        assert_eq!(record_payload(&stored), expected);
     }
 
     #[test]
-    fn first_regions_cover_every_key_once() {
+    fn bootstrap_ranges_partition_the_key_space() {
         assert_eq!(bootstrap_ranges(ApiMode::V1), [KeyRange::all()]);
         assert_eq!(bootstrap_ranges(ApiMode::V1Ttl), [KeyRange::all()]);
         let ranges = bootstrap_ranges(ApiMode::V2);

@@ -20,13 +20,13 @@ use types::KeyMode;
 
 /// A pending request to pin the key mode. Resolves to the cluster's key mode, or to an error
 /// message.
-pub type Latching = Pin<Box<dyn Future<Output = Result<KeyMode, String>> + Send>>;
+pub type PinKeyModeFuture = Pin<Box<dyn Future<Output = Result<KeyMode, String>> + Send>>;
 
 /// Pins a cluster's key mode, normally by calling the scheduler.
-pub trait KeyModeLatch: Send + Sync {
+pub trait KeyModePinner: Send + Sync {
     /// Durably pins `wanted` unless a mode is already pinned, and returns the pinned mode. This is
     /// idempotent.
-    fn latch(&self, wanted: KeyMode) -> Latching;
+    fn pin_key_mode(&self, wanted: KeyMode) -> PinKeyModeFuture;
 }
 
 /// This store's cached copy of the key mode. It only moves forward, from unknown to known to
@@ -60,13 +60,13 @@ impl KeyModeCell {
     }
 
     /// Sets the mode unless it is already known. Returns the mode that is now in effect.
-    pub(crate) fn learn(&self, mode: KeyMode) -> KeyMode {
+    pub(crate) fn get_or_set(&self, mode: KeyMode) -> KeyMode {
         let _ = self.0.compare_exchange(0, to_bits(mode), Ordering::AcqRel, Ordering::Acquire);
         self.get().expect("key mode should be set")
     }
 
     /// Marks the mode as written to this store's engine.
-    pub(crate) fn note_recorded(&self) {
+    pub(crate) fn mark_recorded(&self) {
         self.0.fetch_or(RECORDED, Ordering::AcqRel);
     }
 }
@@ -83,19 +83,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_mode_stays() {
+    fn first_key_mode_wins() {
         let cell = KeyModeCell::default();
         assert_eq!((cell.get(), cell.is_recorded()), (None, false));
-        assert_eq!(cell.learn(KeyMode::Txn), KeyMode::Txn);
-        assert_eq!(cell.learn(KeyMode::Raw), KeyMode::Txn);
+        assert_eq!(cell.get_or_set(KeyMode::Txn), KeyMode::Txn);
+        assert_eq!(cell.get_or_set(KeyMode::Raw), KeyMode::Txn);
         assert!(!cell.is_recorded());
-        cell.note_recorded();
+        cell.mark_recorded();
         assert_eq!((cell.get(), cell.is_recorded()), (Some(KeyMode::Txn), true));
-        assert_eq!(cell.learn(KeyMode::Raw), KeyMode::Txn);
+        assert_eq!(cell.get_or_set(KeyMode::Raw), KeyMode::Txn);
     }
 
     #[test]
-    fn a_record_is_found_again() {
+    fn cell_restores_recorded_mode() {
         assert_eq!(KeyModeCell::recorded(Some(KeyMode::Raw)).get(), Some(KeyMode::Raw));
         assert!(KeyModeCell::recorded(Some(KeyMode::Raw)).is_recorded());
         assert!(!KeyModeCell::recorded(None).is_recorded());

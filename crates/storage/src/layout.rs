@@ -198,18 +198,18 @@ mod tests {
     const V2: Layout = Layout { api: ApiMode::V2 };
 
     #[test]
-    fn each_mode_takes_its_api_version() {
-        let taken = |layout: Layout| {
+    fn each_mode_accepts_its_api_versions() {
+        let accepted = |layout: Layout| {
             [ApiVersion::V1, ApiVersion::V1Ttl, ApiVersion::V2]
                 .map(|version| layout.check_version(version).is_ok())
         };
-        assert_eq!(taken(V1), [true, false, false]);
-        assert_eq!(taken(V1_TTL), [true, true, false]);
-        assert_eq!(taken(V2), [false, false, true]);
+        assert_eq!(accepted(V1), [true, false, false]);
+        assert_eq!(accepted(V1_TTL), [true, true, false]);
+        assert_eq!(accepted(V2), [false, false, true]);
     }
 
     #[test]
-    fn keys_are_stored_as_the_mode_says_and_come_back() {
+    fn keys_round_trip_in_each_mode() {
         for layout in [V1, V1_TTL] {
             assert_eq!(&layout.stored(b"k").unwrap()[..], b"k");
             assert_eq!(layout.user_key(Bytes::from_static(b"k")).unwrap(), "k");
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_outside_of_the_raw_key_space_are_refused() {
+    fn keys_outside_raw_key_space_are_rejected() {
         for key in [&b""[..], b"r", b"r\0\0", b"x\0\0\0k", b"k"] {
             assert!(matches!(V2.stored(key), Err(Error::KeyspacePrefix { .. })), "{key:?}");
         }
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_never_leave_the_raw_key_space() {
+    fn ranges_stay_within_raw_key_space() {
         assert_eq!(V1.stored_range(b"", b"").unwrap(), KeyRange::all());
         assert_eq!(V2.stored_range(b"", b"").unwrap(), V2.raw_space());
         assert_eq!(V2.stored_range(b"r", b"s").unwrap(), V2.raw_space());
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn destroyed_ranges_take_any_key() {
+    fn destroyed_range_accepts_any_key() {
         let (start, end) = (Bytes::from_static(b"x\0\0\0"), Bytes::new());
         let encoded = KeyRange::new(key::encode(b"x\0\0\0"), "");
         assert_eq!(V2.destroyed_range(&start, &end, None).unwrap(), encoded);

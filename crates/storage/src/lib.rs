@@ -47,12 +47,13 @@ pub use error::{Error, Result};
 pub use expiry::Sweep;
 pub use identity::{Identity, StoreIdent};
 pub use inventory::inventory_on_disk;
-pub use key_mode::{KeyModeLatch, Latching};
+pub use key_mode::{KeyModePinner, PinKeyModeFuture};
 pub use layout::txn_keyspace;
 pub use read::{Checksum, KvPair, RawBatchScan, RawPage, RawScan};
 pub use seen::{RECORD_INTERVAL, seen_on_disk};
 pub use shell::{
-    Asking, Driven, Driver, Entries, Pending, Proposal, RaftHandle, Replication, Storage,
-    StorageOptions, Timestamps, TxnView, VersionCollection, View, Waiting, Wanted, user_range,
+    Driven, Driver, EntryApplier, GcPass, LockWaitEnv, Proposal, RaftHandle, ReadTarget,
+    Replication, Storage, StorageOptions, TimestampFuture, TimestampOracle, TxnView, View,
+    WaitFuture, user_range,
 };
 pub use statistics::Statistics;

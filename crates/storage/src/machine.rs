@@ -5,11 +5,11 @@
 //! the state at their log position.
 
 use engine::Error;
-use raftstore::{Machine, apply::Changes};
+use raftstore::{StateMachine, apply::Changes};
 use types::{ApiMode, Bytes, Modify, TimeStamp};
 
 use crate::{
-    command::{Answer, Command, CompareAndSwap, Swapped},
+    command::{Command, CommandResult, CompareAndSwap, Swapped},
     entry,
     safe_point::SafePoint,
     value,
@@ -24,32 +24,36 @@ pub(crate) struct CommandMachine {
     pub(crate) safe_point: SafePoint,
 }
 
-impl Machine for CommandMachine {
-    type Answer = Answer;
+impl StateMachine for CommandMachine {
+    type Response = CommandResult;
 
-    fn installing(&mut self, safe_point: TimeStamp) {
+    fn before_install(&mut self, safe_point: TimeStamp) {
         self.safe_point.raise(safe_point);
     }
 
-    fn apply(&mut self, command: &Bytes, changes: &mut Changes<'_>) -> Result<Answer, Error> {
+    fn apply(
+        &mut self,
+        command: &Bytes,
+        changes: &mut Changes<'_>,
+    ) -> Result<CommandResult, Error> {
         let command = entry::decode(command).map_err(|error| {
             Error::unreadable("Raft log", format!("cannot decode command: {error}"), &error)
         })?;
         match command {
             Command::Change(change) => {
                 changes.push(change);
-                Ok(Answer::Done)
+                Ok(CommandResult::Done)
             }
             Command::Changes(all) => {
                 all.into_iter().for_each(|change| changes.push(change));
-                Ok(Answer::Done)
+                Ok(CommandResult::Done)
             }
-            Command::Collect { safe_point, changes: all } => {
+            Command::Gc { safe_point, changes: all } => {
                 // Raise the safe point before the deletions become visible to readers.
                 self.safe_point.raise(safe_point);
                 changes.raise_safe_point(safe_point);
                 all.into_iter().for_each(|change| changes.push(change));
-                Ok(Answer::Done)
+                Ok(CommandResult::Done)
             }
             Command::CompareAndSwap(cas) => self.compare_and_swap(cas, changes),
             Command::RemoveExpired { now_ms, keys } => {
@@ -57,13 +61,13 @@ impl Machine for CommandMachine {
                 for (cf, key) in keys {
                     let Some(stored) = changes.get(cf, &key)? else { continue };
                     let parts = value::decode(self.api, &stored)
-                        .map_err(|error| value::damaged(cf, &key, error))?;
+                        .map_err(|error| value::corruption_error(cf, &key, error))?;
                     if parts.is_expired(now_ms) {
                         changes.push(Modify::Delete { cf, key });
                         removed += 1;
                     }
                 }
-                Ok(Answer::Removed(removed))
+                Ok(CommandResult::Removed(removed))
             }
         }
     }
@@ -74,10 +78,10 @@ impl CommandMachine {
         &self,
         CompareAndSwap { cf, key, expected, new, now_ms }: CompareAndSwap,
         changes: &mut Changes<'_>,
-    ) -> Result<Answer, Error> {
+    ) -> Result<CommandResult, Error> {
         let previous = match changes.get(cf, &key)? {
             Some(stored) => value::live(self.api, stored, now_ms)
-                .map_err(|error| value::damaged(cf, &key, error))?,
+                .map_err(|error| value::corruption_error(cf, &key, error))?,
             None => None,
         };
         let succeeded = previous == expected;
@@ -87,6 +91,6 @@ impl CommandMachine {
                 None => Modify::Delete { cf, key },
             });
         }
-        Ok(Answer::Swapped(Swapped { succeeded, previous }))
+        Ok(CommandResult::Swapped(Swapped { succeeded, previous }))
     }
 }

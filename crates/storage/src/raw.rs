@@ -32,7 +32,7 @@ impl Routed {
     /// Creates a routed command. A command that only deletes data is urgent regardless of
     /// `is_urgent`.
     pub(crate) fn new(region: Arc<Region>, command: Command, is_urgent: bool) -> Routed {
-        let is_urgent = is_urgent || command.frees();
+        let is_urgent = is_urgent || command.only_deletes();
         Routed { region, command, is_urgent }
     }
 }
@@ -46,7 +46,7 @@ pub(crate) struct Checks {
 
 impl Checks {
     /// Checks the request's API version and parses its column family.
-    pub(crate) fn begin(&self, ctx: &RequestContext, cf: &str) -> Result<Cf> {
+    pub(crate) fn check_version_and_cf(&self, ctx: &RequestContext, cf: &str) -> Result<Cf> {
         self.layout.check_version(ctx.api_version)?;
         Cf::parse(cf).ok_or_else(|| Error::UnknownColumnFamily(cf.to_owned()))
     }
@@ -60,9 +60,9 @@ impl Checks {
         ttl_s: u64,
         now_ms: u64,
     ) -> Result<Routed> {
-        let cf = self.begin(ctx, cf)?;
+        let cf = self.check_version_and_cf(ctx, cf)?;
         let (key, value) = self.stored_pair(pair, ttl_s, now_ms)?;
-        self.propose(ctx, Command::Change(Modify::Put { cf, key, value }))
+        self.route(ctx, Command::Change(Modify::Put { cf, key, value }))
     }
 
     /// Builds a command that sets several keys. `ttls` must be empty, or hold one TTL for all
@@ -75,28 +75,29 @@ impl Checks {
         ttls: &[u64],
         now_ms: u64,
     ) -> Result<Routed> {
-        let cf = self.begin(ctx, cf)?;
+        let cf = self.check_version_and_cf(ctx, cf)?;
         let n_pairs = pairs.len();
         if 1 < ttls.len() && ttls.len() != n_pairs {
             return Err(Error::InvalidRequest(format!(
-                "request has {n_pairs} pairs but {} TTLs: expected no TTL, a single TTL, or one per pair",
+                "request has {n_pairs} pairs but {} TTLs: expected no TTL, a single TTL, or one \
+                 per pair",
                 ttls.len()
             )));
         }
-        let ttl_of = |at: usize| *ttls.get(at).or(ttls.first()).unwrap_or(&0);
+        let ttl_of = |index: usize| *ttls.get(index).or(ttls.first()).unwrap_or(&0);
         let mut changes = Vec::with_capacity(n_pairs);
-        for (at, pair) in pairs.into_iter().enumerate() {
-            let (key, value) = self.stored_pair(pair, ttl_of(at), now_ms)?;
+        for (index, pair) in pairs.into_iter().enumerate() {
+            let (key, value) = self.stored_pair(pair, ttl_of(index), now_ms)?;
             changes.push(Modify::Put { cf, key, value });
         }
-        self.propose(ctx, Command::Changes(changes))
+        self.route(ctx, Command::Changes(changes))
     }
 
     /// Builds a command that deletes a key.
     pub(crate) fn delete(&self, ctx: &RequestContext, cf: &str, key: Bytes) -> Result<Routed> {
-        let cf = self.begin(ctx, cf)?;
+        let cf = self.check_version_and_cf(ctx, cf)?;
         let key = self.layout.stored_bytes(key)?;
-        self.propose(ctx, Command::Change(Modify::Delete { cf, key }))
+        self.route(ctx, Command::Change(Modify::Delete { cf, key }))
     }
 
     /// Builds a command that deletes several keys.
@@ -106,10 +107,10 @@ impl Checks {
         cf: &str,
         keys: Vec<Bytes>,
     ) -> Result<Routed> {
-        let cf = self.begin(ctx, cf)?;
+        let cf = self.check_version_and_cf(ctx, cf)?;
         let delete = |key| Ok(Modify::Delete { cf, key: self.layout.stored_bytes(key)? });
         let changes = keys.into_iter().map(delete).collect::<Result<_>>()?;
-        self.propose(ctx, Command::Changes(changes))
+        self.route(ctx, Command::Changes(changes))
     }
 
     /// Builds a command that deletes a key range. The whole range must be in the region, or the
@@ -121,14 +122,14 @@ impl Checks {
         start: &[u8],
         end: &[u8],
     ) -> Result<Routed> {
-        let cf = self.begin(ctx, cf)?;
+        let cf = self.check_version_and_cf(ctx, cf)?;
         let range = self.layout.stored_range(start, end)?;
         if range.is_empty() {
             return Err(Error::InvalidRequest(
                 "invalid range: the start key must be less than the end key".to_owned(),
             ));
         }
-        self.propose(ctx, Command::Change(Modify::DeleteRange { cf, range }))
+        self.route(ctx, Command::Change(Modify::DeleteRange { cf, range }))
     }
 
     /// Builds a command that replaces a key's value if it equals `expected`.
@@ -143,7 +144,7 @@ impl Checks {
         ttl_s: u64,
         now_ms: u64,
     ) -> Result<Routed> {
-        let cf = self.begin(ctx, cf)?;
+        let cf = self.check_version_and_cf(ctx, cf)?;
         let key = self.layout.stored_bytes(key)?;
         if let Some(expected) = &expected {
             check_value(expected)?;
@@ -156,10 +157,7 @@ impl Checks {
             }
             None => None,
         };
-        self.propose(
-            ctx,
-            Command::CompareAndSwap(CompareAndSwap { cf, key, expected, new, now_ms }),
-        )
+        self.route(ctx, Command::CompareAndSwap(CompareAndSwap { cf, key, expected, new, now_ms }))
     }
 
     fn stored_pair(&self, pair: KvPair, ttl_s: u64, now_ms: u64) -> Result<(Bytes, Bytes)> {
@@ -178,11 +176,11 @@ impl Checks {
 
     /// Checks that the request was routed correctly, that its keys are in the region, and that
     /// `command` fits in a Raft entry.
-    fn propose(&self, ctx: &RequestContext, command: Command) -> Result<Routed> {
+    fn route(&self, ctx: &RequestContext, command: Command) -> Result<Routed> {
         let region = self.regions.check(ctx)?;
         match &command {
             Command::Change(change) => check_change(&region, change)?,
-            Command::Changes(changes) | Command::Collect { changes, .. } => {
+            Command::Changes(changes) | Command::Gc { changes, .. } => {
                 changes.iter().try_for_each(|change| check_change(&region, change))?
             }
             Command::CompareAndSwap(cas) => regions::check_key(&region, &cas.key)?,

@@ -5,7 +5,7 @@
 //!
 //! A response is either complete or an error, but never truncated. A client would take a truncated
 //! response for the end of the region and skip the remaining keys. Reads report the size of their
-//! results to the snapshot, which may interrupt them ([`Snapshot::keep`]).
+//! results to the snapshot, which may interrupt them ([`Snapshot::add_response_bytes`]).
 
 use crc_fast::{CrcAlgorithm, Digest};
 use engine::{Iter, Snapshot};
@@ -69,7 +69,7 @@ pub struct RawPage {
     /// expires.
     pub pairs: Vec<(KvPair, Option<u64>)>,
     /// Whether the region has more pairs in the range.
-    pub goes_on: bool,
+    pub has_more: bool,
 }
 
 /// The result of a raw checksum request.
@@ -94,7 +94,7 @@ pub(crate) struct Reader<'a> {
 
 /// The options for iterating over a range.
 #[derive(Clone, Copy, Debug)]
-struct Walk {
+struct ScanOptions {
     cf: Cf,
     limit: usize,
     key_only: bool,
@@ -104,12 +104,12 @@ struct Walk {
 impl Reader<'_> {
     /// Returns the value of a key.
     pub(crate) fn get(&self, ctx: &RequestContext, cf: &str, key: &[u8]) -> Result<Option<Bytes>> {
-        let cf = self.checks.begin(ctx, cf)?;
+        let cf = self.checks.check_version_and_cf(ctx, cf)?;
         let stored_key = self.checks.layout.stored(key)?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
         regions::check_key(&region, &stored_key)?;
         let value = self.live(cf, &stored_key)?;
-        self.snapshot.keep(value.as_ref().map_or(0, Bytes::len))?;
+        self.snapshot.add_response_bytes(value.as_ref().map_or(0, Bytes::len))?;
         Ok(value)
     }
 
@@ -120,7 +120,7 @@ impl Reader<'_> {
         cf: &str,
         keys: &[Bytes],
     ) -> Result<Vec<KvPair>> {
-        let cf = self.checks.begin(ctx, cf)?;
+        let cf = self.checks.check_version_and_cf(ctx, cf)?;
         let stored_keys =
             keys.iter().map(|key| self.checks.layout.stored(key)).collect::<Result<Vec<_>>>()?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
@@ -141,26 +141,27 @@ impl Reader<'_> {
         cf: &str,
         key: &[u8],
     ) -> Result<Option<u64>> {
-        let cf = self.checks.begin(ctx, cf)?;
+        let cf = self.checks.check_version_and_cf(ctx, cf)?;
         let stored_key = self.checks.layout.stored(key)?;
         if !self.checks.layout.api().has_ttl() {
             return Err(Error::TtlNotEnabled);
         }
         let region = self.checks.regions.check_read(ctx, self.access)?;
         regions::check_key(&region, &stored_key)?;
-        let Some(stored) = self.look_up(cf, &stored_key)? else { return Ok(None) };
+        let Some(stored) = self.get_stored(cf, &stored_key)? else { return Ok(None) };
         let parts = self.parts(cf, &stored_key, &stored)?;
         Ok((!parts.is_expired(self.now_ms)).then(|| parts.ttl_s(self.now_ms)))
     }
 
     /// Returns the pairs in a range.
     pub(crate) fn scan(&self, ctx: &RequestContext, scan: &RawScan) -> Result<Vec<KvPair>> {
-        let cf = self.checks.begin(ctx, &scan.cf)?;
+        let cf = self.checks.check_version_and_cf(ctx, &scan.cf)?;
         let range = self.stored_range(&scan.start, &scan.end, scan.reverse)?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
-        let walk = Walk { cf, limit: scan.limit, key_only: scan.key_only, reverse: scan.reverse };
+        let options =
+            ScanOptions { cf, limit: scan.limit, key_only: scan.key_only, reverse: scan.reverse };
         let mut found = Vec::new();
-        self.walk(&region, &range, walk, &mut found)?;
+        self.scan_region(&region, &range, options, &mut found)?;
         Ok(found)
     }
 
@@ -170,7 +171,7 @@ impl Reader<'_> {
         ctx: &RequestContext,
         scan: &RawBatchScan,
     ) -> Result<Vec<KvPair>> {
-        let cf = self.checks.begin(ctx, &scan.cf)?;
+        let cf = self.checks.check_version_and_cf(ctx, &scan.cf)?;
         let mut ranges = Vec::with_capacity(scan.ranges.len());
         for (at, KeyRange { start, end }) in scan.ranges.iter().enumerate() {
             let next = scan.ranges.get(at + 1).map(|next| &next.start);
@@ -184,11 +185,15 @@ impl Reader<'_> {
             ranges.push(range);
         }
         let region = self.checks.regions.check_read(ctx, self.access)?;
-        let walk =
-            Walk { cf, limit: scan.each_limit, key_only: scan.key_only, reverse: scan.reverse };
+        let options = ScanOptions {
+            cf,
+            limit: scan.each_limit,
+            key_only: scan.key_only,
+            reverse: scan.reverse,
+        };
         let mut found = Vec::new();
         for range in &ranges {
-            self.walk(&region, range, walk, &mut found)?;
+            self.scan_region(&region, range, options, &mut found)?;
         }
         Ok(found)
     }
@@ -202,7 +207,7 @@ impl Reader<'_> {
         range: &KeyRange,
         bytes: usize,
     ) -> Result<RawPage> {
-        self.checks.begin(ctx, cf.name())?;
+        self.checks.check_version_and_cf(ctx, cf.name())?;
         let range = self.stored_range(&range.start, &range.end, false)?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
         let range = clip(&region, &range, false)?;
@@ -213,9 +218,9 @@ impl Reader<'_> {
         let mut iter = self.snapshot.iter(cf.into(), &range)?;
         let mut valid = iter.seek_to_first()?;
         while valid {
-            if let Some((pair, expire_at_ms)) = self.lasting_pair(&*iter, cf, false)? {
+            if let Some((pair, expire_at_ms)) = self.pair_with_expiry(&*iter, cf, false)? {
                 if bytes <= found {
-                    page.goes_on = true;
+                    page.has_more = true;
                     break;
                 }
                 found += pair.key.len() + pair.value.len();
@@ -228,15 +233,15 @@ impl Reader<'_> {
 
     /// Computes a checksum over several ranges of the `default` column family.
     pub(crate) fn checksum(&self, ctx: &RequestContext, ranges: &[KeyRange]) -> Result<Checksum> {
-        let cf = self.checks.begin(ctx, "")?;
+        let cf = self.checks.check_version_and_cf(ctx, "")?;
         let stored_range = |range: &KeyRange| self.stored_range(&range.start, &range.end, false);
         let ranges = ranges.iter().map(stored_range).collect::<Result<Vec<_>>>()?;
         let region = self.checks.regions.check_read(ctx, self.access)?;
         let mut sum = Checksum::default();
         for range in &ranges {
             let clipped = clip(&region, range, false)?;
-            let walk = Walk { cf, limit: usize::MAX, key_only: false, reverse: false };
-            self.each(&clipped, walk, |pair| {
+            let options = ScanOptions { cf, limit: usize::MAX, key_only: false, reverse: false };
+            self.for_each_pair(&clipped, options, |pair| {
                 let mut digest = Digest::new(CrcAlgorithm::Crc64Xz);
                 digest.update(&pair.key);
                 digest.update(&pair.value);
@@ -255,56 +260,58 @@ impl Reader<'_> {
         self.checks.layout.stored_range(lower, upper)
     }
 
-    fn walk(
+    fn scan_region(
         &self,
         region: &Region,
         range: &KeyRange,
-        walk: Walk,
+        options: ScanOptions,
         found: &mut Vec<KvPair>,
     ) -> Result<()> {
-        self.each(&clip(region, range, walk.reverse)?, walk, |pair| self.add(pair, found))
+        self.for_each_pair(&clip(region, range, options.reverse)?, options, |pair| {
+            self.add(pair, found)
+        })
     }
 
     fn add(&self, pair: KvPair, found: &mut Vec<KvPair>) -> Result<()> {
-        self.snapshot.keep(pair.key.len() + pair.value.len())?;
+        self.snapshot.add_response_bytes(pair.key.len() + pair.value.len())?;
         found.push(pair);
         Ok(())
     }
 
     /// Calls `visit` for each unexpired pair in `range`, up to the limit.
-    fn each(
+    fn for_each_pair(
         &self,
         range: &KeyRange,
-        walk: Walk,
+        options: ScanOptions,
         mut visit: impl FnMut(KvPair) -> Result<()>,
     ) -> Result<()> {
-        if range.is_empty() || walk.limit == 0 {
+        if range.is_empty() || options.limit == 0 {
             return Ok(());
         }
-        let mut left = walk.limit;
-        let mut iter = self.snapshot.iter(walk.cf.into(), range)?;
-        let mut valid = if walk.reverse { iter.seek_to_last()? } else { iter.seek_to_first()? };
+        let mut remaining = options.limit;
+        let mut iter = self.snapshot.iter(options.cf.into(), range)?;
+        let mut valid = if options.reverse { iter.seek_to_last()? } else { iter.seek_to_first()? };
         while valid {
-            if let Some(pair) = self.pair(&*iter, walk)? {
+            if let Some(pair) = self.pair(&*iter, options)? {
                 visit(pair)?;
-                left -= 1;
-                if left == 0 {
+                remaining -= 1;
+                if remaining == 0 {
                     break;
                 }
             }
-            valid = if walk.reverse { iter.prev()? } else { iter.next()? };
+            valid = if options.reverse { iter.prev()? } else { iter.next()? };
         }
         Ok(())
     }
 
     /// Returns the pair at the iterator's position, unless it has expired.
-    fn pair(&self, iter: &dyn Iter, walk: Walk) -> Result<Option<KvPair>> {
-        Ok(self.lasting_pair(iter, walk.cf, walk.key_only)?.map(|(pair, _)| pair))
+    fn pair(&self, iter: &dyn Iter, options: ScanOptions) -> Result<Option<KvPair>> {
+        Ok(self.pair_with_expiry(iter, options.cf, options.key_only)?.map(|(pair, _)| pair))
     }
 
     /// Returns the pair at the iterator's position along with its expiry time, unless it has
     /// expired.
-    fn lasting_pair(
+    fn pair_with_expiry(
         &self,
         iter: &dyn Iter,
         cf: Cf,
@@ -315,13 +322,14 @@ impl Reader<'_> {
             return Ok(None);
         }
         let key = self.checks.layout.user_key(iter.key_bytes());
-        let key = key.ok_or_else(|| value::damaged(cf, iter.key(), "invalid memcomparable key"))?;
+        let key = key
+            .ok_or_else(|| value::corruption_error(cf, iter.key(), "invalid memcomparable key"))?;
         let value = if key_only { Bytes::new() } else { iter.value_bytes().slice(..parts.len) };
         Ok(Some((KvPair { key, value }, parts.expire_at_ms)))
     }
 
     /// Returns the stored value of a key. The empty key is never stored, so it skips the engine.
-    fn look_up(&self, cf: Cf, stored_key: &[u8]) -> Result<Option<Bytes>> {
+    fn get_stored(&self, cf: Cf, stored_key: &[u8]) -> Result<Option<Bytes>> {
         match stored_key.is_empty() {
             true => Ok(None),
             false => Ok(self.snapshot.get(cf.into(), stored_key)?),
@@ -329,15 +337,16 @@ impl Reader<'_> {
     }
 
     fn live(&self, cf: Cf, stored_key: &[u8]) -> Result<Option<Bytes>> {
-        let Some(stored) = self.look_up(cf, stored_key)? else { return Ok(None) };
+        let Some(stored) = self.get_stored(cf, stored_key)? else { return Ok(None) };
         let api = self.checks.layout.api();
         Ok(value::live(api, stored, self.now_ms)
-            .map_err(|error| value::damaged(cf, stored_key, error))?)
+            .map_err(|error| value::corruption_error(cf, stored_key, error))?)
     }
 
     fn parts(&self, cf: Cf, stored_key: &[u8], stored: &[u8]) -> Result<Parts> {
         let api = self.checks.layout.api();
-        Ok(value::decode(api, stored).map_err(|error| value::damaged(cf, stored_key, error))?)
+        Ok(value::decode(api, stored)
+            .map_err(|error| value::corruption_error(cf, stored_key, error))?)
     }
 }
 
@@ -367,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_walk_begins_inside_of_the_region_and_ends_at_its_bound() {
+    fn scan_must_start_in_region_and_is_clipped() {
         let region = Region { range: KeyRange::new("b", "d"), ..Region::default() };
         let clipped = |start: &'static str, end: &'static str, reverse| {
             clip(&region, &KeyRange::new(start, end), reverse).ok()
@@ -375,15 +384,19 @@ mod tests {
         assert_eq!(clipped("b", "", false), Some(KeyRange::new("b", "d")));
         assert_eq!(clipped("c", "x", false), Some(KeyRange::new("c", "d")));
         assert_eq!(clipped("a", "c", false), None);
+        assert_eq!(clipped("d", "", false), None, "the end key belongs to the next region");
         assert_eq!(
-            clipped("d", "", false),
-            None,
-            "the end key belongs to the next region"
+            clipped("", "d", true),
+            Some(KeyRange::new("b", "d")),
+            "the upper bound is exclusive"
         );
-        assert_eq!(clipped("", "d", true), Some(KeyRange::new("b", "d")), "the upper bound is exclusive");
         assert_eq!(clipped("a", "c", true), Some(KeyRange::new("b", "c")));
         assert_eq!(clipped("", "dd", true), None);
-        assert_eq!(clipped("", "", true), None, "an unbounded reverse scan starts in the last region");
+        assert_eq!(
+            clipped("", "", true),
+            None,
+            "an unbounded reverse scan starts in the last region"
+        );
         let everything = Region::default();
         assert_eq!(clip(&everything, &KeyRange::all(), true).ok(), Some(KeyRange::all()));
     }

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use raftstore::shell::{Moment, Views};
+use raftstore::shell::{ReadStamp, Views};
 use types::{Bytes, ClusterId, Region, RegionEpoch, RegionError, RequestContext, StoreId};
 
 use crate::{Error, Result, StoreIdent};
@@ -26,7 +26,7 @@ pub(crate) struct Regions {
 pub(crate) enum Access {
     /// The read relies on a leader lease that was valid at or after this instant, which precedes
     /// the snapshot.
-    Leases(Moment),
+    Leases(ReadStamp),
     /// The leader granted a read index. Holds the region as of the snapshot.
     Granted(Arc<Region>),
 }
@@ -50,7 +50,7 @@ impl Regions {
     /// Returns the regions that this store leads. Background tasks only work on these.
     pub(crate) fn led(&self) -> Vec<Arc<Region>> {
         let all = self.views.all().into_iter();
-        all.filter(|view| view.leads()).map(|view| view.region).collect()
+        all.filter(|view| view.is_leader()).map(|view| view.region).collect()
     }
 
     /// Checks the context of a write and returns its region.
@@ -85,14 +85,14 @@ impl Regions {
             Access::Leases(moment) => *moment,
         };
         let (region, leader) = self.find(ctx)?;
-        let may_read = self.views.check(region.id, moment, |view, holds| {
+        let may_read = self.views.check(region.id, moment, |view, lease_valid| {
             // The region may have changed since `find`, so compare the version again.
-            holds && view.region.epoch.version == region.epoch.version
+            lease_valid && view.region.epoch.version == region.epoch.version
         });
         match (leader, may_read) {
             (Ok(()), Some(true)) => Ok(region),
-            (Err(error), _) if !ctx.takes_followers() => Err(error.into()),
-            _ => Err(Error::LeaseLapsed),
+            (Err(error), _) if !ctx.allows_follower_read() => Err(error.into()),
+            _ => Err(Error::LeaseExpired),
         }
     }
 
@@ -109,9 +109,9 @@ impl Regions {
         self.check_peer(ctx, region)?;
         check_epoch(ctx, region, || {
             let version = ctx.epoch.map_or(0, |epoch| epoch.version);
-            self.views.since(region, version)
+            self.views.regions_since(region, version)
         })?;
-        let leader = match view.leads() {
+        let leader = match view.is_leader() {
             true => Ok(()),
             false => Err(RegionError::NotLeader { region: region.id, leader: view.leader }),
         };
@@ -205,8 +205,8 @@ mod tests {
                 region,
                 peer_id,
                 leader: Some(own),
-                lease: Lease::Alone,
-                leads_in: Some(1),
+                lease: Lease::SoleVoter,
+                leader_term: Some(1),
                 installs: Some(0),
                 resolved_ts: TimeStamp::ZERO,
             };
@@ -238,17 +238,17 @@ mod tests {
     }
 
     #[test]
-    fn a_right_context_finds_its_region() {
+    fn valid_context_finds_region() {
         assert_eq!(regions().check(&context()).unwrap().id, RegionId(7));
-        let other_members = RegionEpoch { conf_ver: 1, version: 5 };
+        let other_conf_ver = RegionEpoch { conf_ver: 1, version: 5 };
         assert!(
-            regions().check(&RequestContext { epoch: Some(other_members), ..context() }).is_ok()
+            regions().check(&RequestContext { epoch: Some(other_conf_ver), ..context() }).is_ok()
         );
         assert_eq!(regions().in_key_order()[0].id, RegionId(9));
     }
 
     #[test]
-    fn each_part_of_the_context_is_compared_in_order() {
+    fn context_fields_are_checked_in_order() {
         let nothing = RequestContext::default();
         assert_eq!(region_error(nothing), RegionError::RegionNotFound { region: RegionId(0) });
         let no_peer = RequestContext { store_id: StoreId(0), ..context() };
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_refused_whether_older_or_newer() {
+    fn older_and_newer_epoch_versions_are_rejected() {
         for version in [4, 6] {
             let epoch = Some(RegionEpoch { conf_ver: 3, version });
             let RegionError::EpochNotMatch { regions } =
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_compared_with_the_bounds() {
+    fn key_outside_region_is_rejected() {
         let regions = regions();
         let region = regions.check(&context()).unwrap();
         assert!(check_key(&region, b"m").is_ok());

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_begin_at_the_safe_point_and_transactions_after_it() {
+    fn safe_point_allows_equal_read_ts_but_not_start_ts() {
         let safe_point = SafePoint::default();
         assert_eq!(safe_point.check_read(TimeStamp::ZERO), Ok(()));
         assert_eq!(safe_point.check_start(TimeStamp::ZERO), Ok(()));

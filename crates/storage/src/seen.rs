@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use engine::{Engine, Family, Snapshot, WriteBatch};
+use engine::{ColumnFamily, Engine, Snapshot, WriteBatch};
 use raft_log::RaftLog;
 use raftstore::state::{self, meta_key, payload, record};
 use types::{
@@ -29,7 +29,7 @@ const SEEN_TIMESTAMP: u8 = 0x13;
 /// How far the timestamps lost in a crash can exceed the persisted one. This is three times
 /// [`RECORD_INTERVAL`], to allow for slow disks. If timestamps jump because a clock was changed,
 /// one is persisted immediately.
-pub(crate) const FORGOTTEN_MAX: Duration = Duration::from_secs(60);
+pub(crate) const UNRECORDED_MAX: Duration = Duration::from_secs(60);
 
 /// How often to persist a timestamp with [`Storage::record_seen`](crate::Storage::record_seen).
 pub const RECORD_INTERVAL: Duration = Duration::from_secs(20);
@@ -72,17 +72,17 @@ pub(crate) fn before_start(engine: &dyn Engine) -> Result<TimeStamp> {
 /// Returns an upper bound on the timestamps seen before a crash, given the last persisted
 /// timestamp.
 pub(crate) fn bound_after_crash(recorded: TimeStamp) -> TimeStamp {
-    let forgotten = u64::try_from(FORGOTTEN_MAX.as_millis()).unwrap_or(u64::MAX);
+    let unrecorded_ms = u64::try_from(UNRECORDED_MAX.as_millis()).unwrap_or(u64::MAX);
     match recorded {
         TimeStamp::ZERO => TimeStamp::ZERO,
-        TimeStamp(ts) => TimeStamp(ts.saturating_add(forgotten << LOGICAL_BITS)),
+        TimeStamp(ts) => TimeStamp(ts.saturating_add(unrecorded_ms << LOGICAL_BITS)),
     }
 }
 
 /// Durably records that the store has seen `ts`.
 pub(crate) fn write(engine: &dyn Engine, ts: TimeStamp) -> Result<()> {
     let mut batch = WriteBatch::new();
-    batch.put(Family::Meta, meta_key(RegionId(0), SEEN_TIMESTAMP), encode(ts));
+    batch.put(ColumnFamily::Meta, meta_key(RegionId(0), SEEN_TIMESTAMP), encode(ts));
     engine.write(batch)?;
     Ok(engine.sync()?)
 }
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_record_has_its_golden_bytes() {
+    fn record_matches_golden_bytes() {
         assert_eq!(
             &meta_key(RegionId(0), SEEN_TIMESTAMP)[..],
             [0, 0, 0, 0, 0, 0, 0, 0, 0x13],
@@ -117,10 +117,14 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_leaves_a_bound_of_what_was_seen() {
+    fn recorded_timestamp_bounds_those_lost_in_crash() {
         let engine = MemoryEngine::with_journal();
         assert_eq!(recorded(&*engine.snapshot().unwrap()).unwrap(), TimeStamp::ZERO);
-        assert_eq!(bound_after_crash(TimeStamp::ZERO), TimeStamp::ZERO, "the bound should be zero without a record");
+        assert_eq!(
+            bound_after_crash(TimeStamp::ZERO),
+            TimeStamp::ZERO,
+            "the bound should be zero without a record"
+        );
         let seen = TimeStamp::compose(1_000_000, 7);
         write(&engine, seen).unwrap();
         let engine = engine.crash(&mut runtime::Rng::new(1));

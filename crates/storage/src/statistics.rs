@@ -15,7 +15,7 @@ pub struct Statistics {
     pub syncs: u64,
     /// The number of commands rejected because the queue was full or closed. This is not tracked
     /// and is always 0.
-    pub refused: u64,
+    pub rejected: u64,
     /// The number of commands that are currently queued.
     pub waiting: u64,
     /// The approximate memory used by queued commands. This is not tracked and is always 0.

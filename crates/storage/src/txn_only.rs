@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use engine::{Family, Iter, Result, Snapshot};
+use engine::{ColumnFamily, Iter, Result, Snapshot};
 use types::{Bytes, KeyRange};
 
 use crate::layout::RAW_PREFIX;
@@ -20,11 +20,11 @@ const RAW_END: &[u8] = &[RAW_PREFIX + 1];
 pub(crate) struct TxnOnly<'a>(pub(crate) &'a dyn Snapshot);
 
 impl Snapshot for TxnOnly<'_> {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         if key.starts_with(RAW_START) { Ok(None) } else { self.0.get(family, key) }
     }
 
-    fn prefetch(&self, family: Family, keys: &[Cow<'_, [u8]>]) {
+    fn prefetch(&self, family: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
         self.0.prefetch(family, keys);
     }
 
@@ -36,20 +36,20 @@ impl Snapshot for TxnOnly<'_> {
         self.0.value_of(key, version, value_version)
     }
 
-    fn iter(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         Ok(skipping(self.0.iter(family, range)?, range))
     }
 
-    fn iter_briefly(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        Ok(skipping(self.0.iter_briefly(family, range)?, range))
+    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        Ok(skipping(self.0.iter_bounded(family, range)?, range))
     }
 
-    fn scan(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         Ok(skipping(self.0.scan(family, range)?, range))
     }
 
-    fn keep(&self, bytes: usize) -> Result<()> {
-        self.0.keep(bytes)
+    fn add_response_bytes(&self, bytes: usize) -> Result<()> {
+        self.0.add_response_bytes(bytes)
     }
 }
 

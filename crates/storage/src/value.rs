@@ -78,7 +78,11 @@ pub(crate) fn live(api: ApiMode, stored: Bytes, now_ms: u64) -> Result<Option<By
 }
 
 /// Returns a corruption error for a stored key or value that cannot be decoded.
-pub(crate) fn damaged(cf: Cf, stored_key: &[u8], error: impl std::fmt::Display) -> engine::Error {
+pub(crate) fn corruption_error(
+    cf: Cf,
+    stored_key: &[u8],
+    error: impl std::fmt::Display,
+) -> engine::Error {
     engine::Error::Corrupt {
         path: format!("column family {cf}").into(),
         detail: format!("key {}: {error}", key::display(stored_key)),
@@ -90,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stored_values_have_their_golden_bytes() {
+    fn stored_values_match_golden_bytes() {
         let value = Bytes::from_static(b"abc");
         assert_eq!(&encode(ApiMode::V1, value.clone(), None)[..], b"abc");
         for api in [ApiMode::V1Ttl, ApiMode::V2] {
@@ -99,12 +103,16 @@ mod tests {
                 &encode(api, value.clone(), Some(0x0102_0304_0506_0708))[..],
                 b"abc\x01\x02\x03\x04\x05\x06\x07\x08\x01"
             );
-            assert_eq!(&encode(api, Bytes::new(), None)[..], b"\0", "an empty value should still get a trailer");
+            assert_eq!(
+                &encode(api, Bytes::new(), None)[..],
+                b"\0",
+                "an empty value should still get a trailer"
+            );
         }
     }
 
     #[test]
-    fn stored_values_come_back() {
+    fn stored_values_round_trip() {
         for api in [ApiMode::V1, ApiMode::V1Ttl, ApiMode::V2] {
             for value in [&b""[..], b"\x01", b"\x00\x01", b"some longer value \x01"] {
                 for at in [None, Some(0), Some(7), Some(u64::MAX)] {
@@ -122,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_ends_at_its_moment_and_its_seconds_are_rounded_up() {
+    fn value_expires_on_time_and_ttl_rounds_up() {
         let at = expire_at_ms(10_000, 5).unwrap();
         let stored = encode(ApiMode::V2, Bytes::from_static(b"v"), Some(at));
         assert_eq!(live(ApiMode::V2, stored.clone(), 14_999), Ok(Some(Bytes::from_static(b"v"))));
@@ -137,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_values_are_refused() {
+    fn corrupt_values_are_rejected() {
         assert_eq!(decode(ApiMode::V2, b""), Err(DecodeError::Truncated));
         assert_eq!(decode(ApiMode::V2, b"\0\0\0\x01"), Err(DecodeError::Truncated));
         assert!(decode(ApiMode::V2, b"abc\x02").is_err(), "unknown flags should be rejected");

@@ -24,11 +24,11 @@ pub enum Action {
 pub fn action(instruction: Instruction) -> Option<Action> {
     Some(Action::Submit(match instruction {
         Instruction::ChangePeer(change) => {
-            RequestKind::ChangeMembers { changes: vec![member_change(&change)] }
+            RequestKind::ConfChange { changes: vec![conf_change(&change)] }
         }
         Instruction::ChangePeers(changes) if changes.is_empty() => return None,
         Instruction::ChangePeers(changes) => {
-            RequestKind::ChangeMembers { changes: changes.iter().map(member_change).collect() }
+            RequestKind::ConfChange { changes: changes.iter().map(conf_change).collect() }
         }
         Instruction::TransferLeader { to } => RequestKind::TransferLeader { to: to.id },
         // The raftstore finds the region's middle key and then requests IDs for the new region.
@@ -55,7 +55,7 @@ pub fn split_children(keys: Vec<Bytes>, ids: Vec<SplitIds>) -> Vec<SplitChild> {
     keys.into_iter().zip(ids).map(child).collect()
 }
 
-fn member_change(change: &PeerChange) -> (Option<PeerRole>, Peer) {
+fn conf_change(change: &PeerChange) -> (Option<PeerRole>, Peer) {
     let role = match change.kind {
         PeerChangeKind::Voter => Some(PeerRole::Voter),
         PeerChangeKind::Learner => Some(PeerRole::Learner),
@@ -79,7 +79,7 @@ mod tests {
         let demote = change(PeerChangeKind::Learner, 3, learner);
         let remove = change(PeerChangeKind::Remove, 4, learner);
         let changes = |instruction| match action(instruction) {
-            Some(Action::Submit(RequestKind::ChangeMembers { changes })) => changes,
+            Some(Action::Submit(RequestKind::ConfChange { changes })) => changes,
             other => panic!("expected a conf change request, got {other:?}"),
         };
         assert_eq!(changes(Instruction::ChangePeer(promote)), [(Some(voter), peer(2, voter))]);

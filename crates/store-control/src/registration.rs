@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use engine::Engine;
 use storage::{Error, identity};
-use types::{ClusterLevel, FeatureLevel, Incarnation, Standing, limits};
+use types::{ClusterLevel, FeatureLevel, Incarnation, RegistrationState, limits};
 
 /// The state that a store reports to the scheduler when it registers or renews its registration.
 #[derive(Clone, Debug)]
@@ -14,7 +14,7 @@ pub struct Registration {
     level: ClusterLevel,
     /// The persisted state, or `None` while the cluster's feature level does not support
     /// incarnations.
-    standing: Option<Standing>,
+    standing: Option<RegistrationState>,
     /// The time at which a renewal last confirmed a new incarnation.
     renewed_at: Duration,
 }
@@ -26,7 +26,7 @@ impl Registration {
     /// # Errors
     /// Returns an error if reading from the engine fails.
     pub fn load(engine: &dyn Engine, level: FeatureLevel) -> Result<Registration, Error> {
-        let standing = identity::load_standing(engine)?;
+        let standing = identity::load_registration_state(engine)?;
         let level = standing.as_ref().map_or(level, |standing| level.max(standing.level));
         Ok(Registration { level: ClusterLevel::new(level), standing, renewed_at: Duration::ZERO })
     }
@@ -37,7 +37,7 @@ impl Registration {
     }
 
     /// Returns the persisted state to send to the scheduler.
-    pub fn standing(&self) -> Option<&Standing> {
+    pub fn standing(&self) -> Option<&RegistrationState> {
         self.standing.as_ref()
     }
 
@@ -65,10 +65,11 @@ impl Registration {
     /// Returns an error if writing to the engine fails. The state is unchanged in that case.
     pub fn begin_incarnation(&mut self, engine: &dyn Engine, number: u64) -> Result<(), Error> {
         let level = self.level.get();
-        if Standing::SINCE <= level {
-            let mut standing = Standing { level, ..self.standing.clone().unwrap_or_default() };
+        if RegistrationState::SINCE <= level {
+            let mut standing =
+                RegistrationState { level, ..self.standing.clone().unwrap_or_default() };
             standing.propose(number);
-            identity::save_standing(engine, &standing)?;
+            identity::save_registration_state(engine, &standing)?;
             self.standing = Some(standing);
         }
         Ok(())

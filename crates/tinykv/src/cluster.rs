@@ -146,7 +146,8 @@ impl Cluster {
     /// Waits until a disk failure stops the cluster, and returns the error. Acknowledged writes
     /// remain durable.
     pub async fn stopped(&self) -> Error {
-        let cause = self.server.as_ref().expect("server should be running until shutdown").stopped().await;
+        let cause =
+            self.server.as_ref().expect("server should be running until shutdown").stopped().await;
         Error::new(cause.code, cause.message)
     }
 

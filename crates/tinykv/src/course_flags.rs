@@ -52,8 +52,9 @@ fn flag_of(arg: &OsStr) -> Option<&str> {
 /// `-x false` is a flag followed by a positional argument.
 fn takes_value(command: &Command, name: &str) -> bool {
     command.get_arguments().any(|arg| {
-        let is_it = arg.get_long_and_visible_aliases().is_some_and(|names| names.contains(&name));
-        is_it && arg.get_action().takes_values() && !arg.is_require_equals_set()
+        let is_match =
+            arg.get_long_and_visible_aliases().is_some_and(|names| names.contains(&name));
+        is_match && arg.get_action().takes_values() && !arg.is_require_equals_set()
     })
 }
 
@@ -91,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn both_dashes_and_both_ways_to_give_a_value() {
+    fn accepts_all_go_flag_syntaxes() {
         for line in ["-addr h:1", "--addr h:1", "-addr=h:1", "--addr=h:1"] {
             assert_eq!(normal(line), "--addr=h:1", "{line}");
         }
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn truth_values_take_no_word() {
+    fn boolean_flags_do_not_consume_next_argument() {
         assert_eq!(normal("-force -V"), "--force --V");
         assert_eq!(normal("-force=false"), "--force=false");
         assert_eq!(normal("-force false"), "--force -- false");
@@ -112,14 +113,14 @@ mod tests {
     }
 
     #[test]
-    fn the_first_word_ends_the_flags() {
+    fn first_positional_argument_ends_flag_parsing() {
         assert_eq!(normal("word -addr x"), "-- word -addr x");
         assert_eq!(normal("-addr x -- -V"), "--addr=x -- -V");
         assert_eq!(normal("-"), "-- -");
     }
 
     #[test]
-    fn what_is_unknown_or_incomplete_is_left_for_clap_to_judge() {
+    fn unknown_and_incomplete_flags_pass_through_to_clap() {
         assert_eq!(normal("-adr x"), "--adr -- x");
         assert_eq!(normal("-addr"), "--addr");
         assert_eq!(normal("-h"), "--help");

@@ -12,7 +12,7 @@ use crate::{Cf, Error, Result, cluster::stop_runtime};
 /// The maximum number of retries after a transient region error. Retries are `RETRY_INTERVAL`
 /// apart.
 const ATTEMPTS_MAX: u32 = 5_000;
-const PAUSE: std::time::Duration = std::time::Duration::from_millis(1);
+const RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_millis(1);
 
 /// The length of the key prefix in API mode v2: one mode byte and a three-byte keyspace ID.
 const KEYSPACE_PREFIX: usize = 4;
@@ -58,8 +58,9 @@ impl DbBuilder {
         runtime.spawn(async move {
             let _ = sender.send(Server::start(config, Roles::ALL).await);
         });
-        let server =
-            receiver.recv().map_err(|_| Error::new(Code::Bug, "database startup task exited without a result"))??;
+        let server = receiver.recv().map_err(|_| {
+            Error::new(Code::Bug, "database startup task exited without a result")
+        })??;
         let storage = server.storage().expect("server should have the store role").clone();
         Ok(Db { storage, server: Some(server), runtime: Some(Arc::new(runtime)) })
     }
@@ -102,32 +103,43 @@ impl Db {
     /// Returns the value of `key`, or `None` if the key does not exist.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
         let key = key.as_ref();
-        self.at(key, |context| self.storage.view()?.raw_get(context, "", key))
+        self.run_for_key(key, |context| self.storage.view()?.raw_get(context, "", key))
     }
 
     /// Sets `key` to `value`.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
-        self.put_for(key, value, 0)
+        self.put_with_ttl(key, value, 0)
     }
 
     /// Sets `key` to `value` with a TTL of `ttl_s` seconds. A TTL of 0 means that the key never
     /// expires.
-    pub fn put_for(
+    pub fn put_with_ttl(
         &self,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
         ttl_s: u64,
     ) -> Result<()> {
         let (key, value) = (key.into(), value.into());
-        self.at(&key, |context| {
+        self.run_for_key(&key, |context| {
             self.storage.raw_put(context, "", key.clone(), value.clone(), ttl_s).wait()
         })
+    }
+
+    /// The former name of [`Self::put_with_ttl`].
+    #[deprecated(note = "renamed to `put_with_ttl`")]
+    pub fn put_for(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl_s: u64,
+    ) -> Result<()> {
+        self.put_with_ttl(key, value, ttl_s)
     }
 
     /// Deletes `key`. Does nothing if the key does not exist.
     pub fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
         let key = key.into();
-        self.at(&key, |context| self.storage.raw_delete(context, "", key.clone()).wait())
+        self.run_for_key(&key, |context| self.storage.raw_delete(context, "", key.clone()).wait())
     }
 
     /// Atomically sets `key` to `new` if its current value equals `expected`.
@@ -141,7 +153,7 @@ impl Db {
         new: Option<Bytes>,
     ) -> Result<(bool, Option<Bytes>)> {
         let key = key.into();
-        let swapped = self.at(&key, |context| {
+        let swapped = self.run_for_key(&key, |context| {
             let (key, expected, new) = (key.clone(), expected.clone(), new.clone());
             self.storage.raw_compare_and_swap(context, "", key, expected, new, 0).wait()
         })?;
@@ -185,13 +197,14 @@ impl Db {
         loop {
             let mut next = None;
             self.in_region(&start, |context| {
-                let region = self.storage.region_at(&self.stored(&start));
+                let region = self.storage.region_at(&self.encode_key(&start));
                 let bound = region.and_then(|region| self.user_bound(&start, &region.range.end));
                 next = bound.filter(|bound| end.is_empty() || *bound < end);
                 let last = next.clone().unwrap_or_else(|| end.clone());
                 let cf = Cf::Default.name();
-                let cut = self.storage.view()?.raw_cut(context, cf, &start, &last)?;
-                next = cut.or_else(|| next.take());
+                let batch_end =
+                    self.storage.view()?.raw_delete_chunk_end(context, cf, &start, &last)?;
+                next = batch_end.or_else(|| next.take());
                 let last = next.clone().unwrap_or(last);
                 self.storage.raw_delete_range(context, cf, start.clone(), last).wait()
             })?;
@@ -209,12 +222,12 @@ impl Db {
     }
 
     /// Runs `operation` against the region that contains `key`.
-    fn at<T>(
+    fn run_for_key<T>(
         &self,
         key: &[u8],
-        what: impl FnMut(&RequestContext) -> storage::Result<T>,
+        operation: impl FnMut(&RequestContext) -> storage::Result<T>,
     ) -> Result<T> {
-        self.in_region(key, what).map(|(done, _)| done)
+        self.in_region(key, operation).map(|(output, _)| output)
     }
 
     /// Runs `operation` against the region that contains `key`, retrying on transient region
@@ -222,9 +235,9 @@ impl Db {
     fn in_region<T>(
         &self,
         key: &[u8],
-        mut what: impl FnMut(&RequestContext) -> storage::Result<T>,
+        mut operation: impl FnMut(&RequestContext) -> storage::Result<T>,
     ) -> Result<(T, Arc<Region>)> {
-        let stored = self.stored(key);
+        let encoded_key = self.encode_key(key);
         let ident = self.storage.ident();
         let api_version = match ident.api {
             ApiMode::V1 => ApiVersion::V1,
@@ -233,7 +246,7 @@ impl Db {
         };
         let mut attempts = 0;
         loop {
-            let region = self.storage.region_at(&stored).unwrap_or_default();
+            let region = self.storage.region_at(&encoded_key).unwrap_or_default();
             let context = RequestContext {
                 cluster_id: ident.cluster_id,
                 region_id: region.id,
@@ -247,18 +260,18 @@ impl Db {
                 stale_read: false,
                 allowed_on_almost_full: false,
             };
-            match what(&context) {
-                Ok(done) => return Ok((done, region)),
-                Err(error) if attempts < ATTEMPTS_MAX && is_passing(&error) => {
+            match operation(&context) {
+                Ok(output) => return Ok((output, region)),
+                Err(error) if attempts < ATTEMPTS_MAX && is_transient(&error) => {
                     attempts += 1;
-                    std::thread::park_timeout(PAUSE);
+                    std::thread::park_timeout(RETRY_INTERVAL);
                 }
                 Err(error) => return Err(error.into()),
             }
         }
     }
 
-    fn stored(&self, key: &[u8]) -> Bytes {
+    fn encode_key(&self, key: &[u8]) -> Bytes {
         match self.storage.ident().api {
             ApiMode::V1 | ApiMode::V1Ttl => Bytes::copy_from_slice(key),
             ApiMode::V2 => types::key::encode(key),
@@ -291,13 +304,14 @@ impl Db {
         });
         let stopped = receiver.recv();
         stop_runtime(runtime);
-        stopped.map_err(|_| Error::new(Code::Bug, "database shutdown task exited before completing"))
+        stopped
+            .map_err(|_| Error::new(Code::Bug, "database shutdown task exited before completing"))
     }
 }
 
 /// Returns whether the error is worth retrying, e.g. because the region is splitting or has no
 /// leader yet.
-fn is_passing(error: &storage::Error) -> bool {
+fn is_transient(error: &storage::Error) -> bool {
     matches!(error.class(), ErrorClass::Reroute | ErrorClass::BackOff)
 }
 

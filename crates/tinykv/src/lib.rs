@@ -25,6 +25,17 @@ pub mod course_flags;
 mod db;
 mod error;
 
+/// Runs the Rust examples of the manual as doc tests.
+#[cfg(doctest)]
+mod manual {
+    #[doc = include_str!("../../../docs/clients/rust.md")]
+    struct Rust;
+    #[doc = include_str!("../../../docs/clients/embedding.md")]
+    struct Embedding;
+    #[doc = include_str!("../../../docs/clients/retries.md")]
+    struct Retries;
+}
+
 pub use cluster::{Cluster, ClusterBuilder};
 pub use db::{Db, DbBuilder};
 pub use error::{Error, Result};

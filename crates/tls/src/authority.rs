@@ -49,7 +49,7 @@ pub enum Purpose {
 
 /// The parameters of a certificate to issue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct CertificateSpec {
     /// The subject's common name, also used as the base name of the files.
     pub name: String,
     /// The host names and IP addresses for the subjectAltName extension.
@@ -60,6 +60,10 @@ pub struct Wanted {
     pub valid: Range<Duration>,
 }
 
+/// The former name of [`CertificateSpec`].
+#[deprecated(note = "renamed to `CertificateSpec`")]
+pub type Wanted = CertificateSpec;
+
 /// Creates a CA in `dir`, creating the directory if necessary. Returns the path of the CA
 /// certificate.
 ///
@@ -68,13 +72,13 @@ pub struct Wanted {
 pub fn create(dir: &Path, valid: Range<Duration>) -> Result<PathBuf, Error> {
     let (certificate, key_file) = files_of(dir, CA);
     if let Some(found) = [&certificate, &key_file].into_iter().find(|file| file.exists()) {
-        return Err(Error::of_file(found, "already exists"));
+        return Err(Error::for_file(found, "already exists"));
     }
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(unexpected)?;
-    let mut params = authority_of(&key);
+    let mut params = ca_params(&key);
     (params.not_before, params.not_after) = dates(valid)?;
     let signed = params.self_signed(&key).map_err(unexpected)?;
-    fs::create_dir_all(dir).map_err(|error| Error::of_file(dir, error))?;
+    fs::create_dir_all(dir).map_err(|error| Error::for_file(dir, error))?;
     write(&key_file, &key.serialize_pem(), 0o600)?;
     write(&certificate, &signed.pem(), 0o644)?;
     Ok(certificate)
@@ -86,29 +90,29 @@ pub fn create(dir: &Path, valid: Range<Duration>) -> Result<PathBuf, Error> {
 /// # Errors
 /// Fails if `dir` has no CA made by [`create`], if the name or a host is invalid, or if the
 /// directory cannot be written.
-pub fn issue(dir: &Path, wanted: &Wanted) -> Result<(PathBuf, PathBuf), Error> {
-    check_name(&wanted.name)?;
+pub fn issue(dir: &Path, spec: &CertificateSpec) -> Result<(PathBuf, PathBuf), Error> {
+    check_name(&spec.name)?;
     let mut hosts = Vec::new();
-    for host in &wanted.hosts {
+    for host in &spec.hosts {
         let host = subject_alt_name(host)?;
         if !hosts.contains(&host) {
             hosts.push(host);
         }
     }
     let (ca, ca_key) = files_of(dir, CA);
-    let pem = fs::read_to_string(&ca_key).map_err(|error| Error::of_file(&ca_key, error))?;
-    let ca_key = KeyPair::from_pem(&pem).map_err(|error| Error::of_file(&ca_key, error))?;
-    let issuer = Issuer::new(authority_of(&ca_key), ca_key);
+    let pem = fs::read_to_string(&ca_key).map_err(|error| Error::for_file(&ca_key, error))?;
+    let ca_key = KeyPair::from_pem(&pem).map_err(|error| Error::for_file(&ca_key, error))?;
+    let issuer = Issuer::new(ca_params(&ca_key), ca_key);
 
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(unexpected)?;
     let mut params = CertificateParams::new(hosts).map_err(|error| {
-        Error::new(format!("cannot use hosts {} in subjectAltName: {error}", wanted.hosts.join(", ")))
+        Error::new(format!("cannot use hosts {} in subjectAltName: {error}", spec.hosts.join(", ")))
     })?;
-    params.distinguished_name = name(&wanted.name);
-    (params.not_before, params.not_after) = dates(wanted.valid.clone())?;
+    params.distinguished_name = name(&spec.name);
+    (params.not_before, params.not_after) = dates(spec.valid.clone())?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    if wanted.purpose == Purpose::Node {
+    if spec.purpose == Purpose::Node {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     params.use_authority_key_identifier_extension = true;
@@ -117,51 +121,59 @@ pub fn issue(dir: &Path, wanted: &Wanted) -> Result<(PathBuf, PathBuf), Error> {
     // Verify the new certificate against `ca.pem`. The issuer name is derived from the CA key, so
     // this fails for a CA made by another tool or with another key.
     let roots = Arc::new(roots(&ca, &certificates(&ca)?)?);
-    let verifier = verifier(roots, &provider()).map_err(|why| Error::of_file(&ca, why))?;
+    let verifier = verifier(roots, &provider()).map_err(|reason| Error::for_file(&ca, reason))?;
     match verifier.verify_client_cert(signed.der(), &[], UnixTime::now()) {
         Ok(_) => {}
         Err(rustls::Error::InvalidCertificate(
             CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. },
         )) => {}
         Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-            let why = "is not a CA certificate created by `tinykv cert ca` with the ca-key.pem in this directory";
-            return Err(Error::of_file(&ca, why));
+            let reason = "is not a CA certificate created by `tinykv cert ca` with the ca-key.pem in this \
+                 directory";
+            return Err(Error::for_file(&ca, reason));
         }
         Err(rustls::Error::InvalidCertificate(problem)) => {
-            return Err(Error::of_file(
+            return Err(Error::for_file(
                 &ca,
                 format!("the new certificate {}", Defect::from_error(&problem)),
             ));
         }
-        Err(other) => return Err(Error::of_file(&ca, other)),
+        Err(other) => return Err(Error::for_file(&ca, other)),
     }
 
-    let (certificate, key_file) = files_of(dir, &wanted.name);
+    let (certificate, key_file) = files_of(dir, &spec.name);
     write(&key_file, &key.serialize_pem(), 0o600)?;
     write(&certificate, &signed.pem(), 0o644)?;
     Ok((certificate, key_file))
 }
 
-/// Normalizes a host name, a wildcard name or an IP address. An IPv6 address may have brackets and a zone.
+/// Normalizes a host name, a wildcard name or an IP address. An IPv6 address may have brackets and
+/// a zone.
 fn subject_alt_name(host: &str) -> Result<String, Error> {
     let text = host.trim();
     let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     let without_zone = bare.split_once('%').and_then(|(ip, _)| ip.parse::<Ipv6Addr>().ok());
     let name = text.strip_suffix('.').unwrap_or(text);
-    let why = match without_zone.map(IpAddr::V6).or_else(|| bare.parse().ok()) {
+    let reason = match without_zone.map(IpAddr::V6).or_else(|| bare.parse().ok()) {
         Some(ip) if ip.is_unspecified() => {
-            "is a wildcard listen address: give the address that clients and other nodes connect to".to_owned()
+            "is a wildcard listen address: give the address that clients and other nodes connect \
+             to"
+            .to_owned()
         }
         Some(ip) => return Ok(ip.to_string()),
         None if DnsName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok() => {
             return Ok(name.to_ascii_lowercase());
         }
-        None => match types::typed::address::host_port_with_tls(text).map(str::parse::<types::typed::Address>) {
+        None => match types::typed::address::host_port_with_tls(text)
+            .map(str::parse::<types::typed::Address>)
+        {
             Ok(Ok(address)) => format!("has a port: give only the host, {}", address.host),
-            _ => "is not a host name or an IP address: give one such as db1.example.com, 10.0.0.1 or fd00::1".to_owned(),
+            _ => "is not a host name or an IP address: give one such as db1.example.com, 10.0.0.1 \
+                 or fd00::1"
+                .to_owned(),
         },
     };
-    Err(Error::new(format!("host \"{host}\" {why}")))
+    Err(Error::new(format!("host \"{host}\" {reason}")))
 }
 
 fn files_of(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
@@ -171,7 +183,7 @@ fn files_of(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
 /// Returns the certificate parameters of the CA with this key. The name includes part of the public
 /// key so that different CAs have different names. Otherwise, mixing up two CAs would produce a
 /// confusing signature error.
-fn authority_of(key: &KeyPair) -> CertificateParams {
+fn ca_params(key: &KeyPair) -> CertificateParams {
     let public = key.der_bytes();
     let tail: String =
         public[public.len().saturating_sub(4)..].iter().map(|byte| format!("{byte:02x}")).collect();
@@ -191,18 +203,18 @@ fn name(common: &str) -> DistinguishedName {
 /// Validates a certificate name, which must also be safe to use as a file name.
 fn check_name(name: &str) -> Result<(), Error> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@');
-    let takes = "must consist of ASCII letters, digits and . _ - @, and must not start with a dot";
+    let rule = "must consist of ASCII letters, digits and . _ - @, and must not start with a dot";
     match name {
         CA => Err(Error::new("certificate name \"ca\" is reserved for the CA")),
         _ if name.is_empty() || name.starts_with('.') || !name.chars().all(is_plain) => {
-            Err(Error::new(format!("invalid certificate name \"{name}\": {takes}")))
+            Err(Error::new(format!("invalid certificate name \"{name}\": {rule}")))
         }
-        _ if name.ends_with("-key") => {
-            Err(Error::new(format!("invalid certificate name \"{name}\": the suffix -key is reserved for key files")))
-        }
-        _ if NAME_MAX < name.len() => {
-            Err(Error::new(format!("invalid certificate name \"{name}\": longer than {NAME_MAX} characters")))
-        }
+        _ if name.ends_with("-key") => Err(Error::new(format!(
+            "invalid certificate name \"{name}\": the suffix -key is reserved for key files"
+        ))),
+        _ if NAME_MAX < name.len() => Err(Error::new(format!(
+            "invalid certificate name \"{name}\": longer than {NAME_MAX} characters"
+        ))),
         _ => Ok(()),
     }
 }
@@ -233,7 +245,7 @@ fn write(file: &Path, text: &str, mode: u32) -> Result<(), Error> {
         new.sync_all()?;
         fs::rename(&temporary, file)
     };
-    written().map_err(|error| Error::of_file(file, error))
+    written().map_err(|error| Error::for_file(file, error))
 }
 
 fn unexpected(error: rcgen::Error) -> Error {

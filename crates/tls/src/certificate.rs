@@ -111,7 +111,7 @@ impl Certificate {
     /// Describes the expiry, for example
     /// `node certificate "node1" expires in 12 days (2027-01-07T04:00:00Z)`.
     pub fn describe(&self, now: Duration) -> String {
-        let what = match self.kind {
+        let kind_name = match self.kind {
             Kind::Node => "node",
             Kind::Intermediate => "intermediate CA",
             Kind::Ca | Kind::OtherCa => "CA",
@@ -125,8 +125,10 @@ impl Certificate {
             seconds => format!("{seconds} s"),
         };
         match self.urgency(now) {
-            Urgency::Expired => format!("{what} certificate \"{name}\" expired {span} ago ({at})"),
-            _ => format!("{what} certificate \"{name}\" expires in {span} ({at})"),
+            Urgency::Expired => {
+                format!("{kind_name} certificate \"{name}\" expired {span} ago ({at})")
+            }
+            _ => format!("{kind_name} certificate \"{name}\" expires in {span} ({at})"),
         }
     }
 
@@ -134,11 +136,13 @@ impl Certificate {
     pub fn remedy(&self) -> &'static str {
         match self.kind {
             Kind::Node | Kind::Client => {
-                "reissue it (with `tinykv cert issue` or your own CA) and replace the certificate and key files"
+                "reissue it (with `tinykv cert issue` or your own CA) and replace the certificate \
+                 and key files"
             }
             Kind::Intermediate => "get a new chain from your CA and replace the certificate file",
             Kind::Ca => {
-                "add a new CA (`tinykv cert ca`) to every CA file, reissue all certificates, then remove the old CA"
+                "add a new CA (`tinykv cert ca`) to every CA file, reissue all certificates, then \
+                 remove the old CA"
             }
             Kind::OtherCa => "renew it, or remove it from the CA file if it is no longer used",
         }
@@ -160,7 +164,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// The gRPC metadata key of a report. A node adds its report to the response to a health check that has this key.
+    /// The gRPC metadata key of a report. A node adds its report to the response to a health check
+    /// that has this key.
     pub const METADATA_KEY: &str = "tinykv-tls-report-bin";
 
     /// Encodes the report with one line per item and tab-separated fields.
@@ -230,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urgency_rises_towards_the_expiry() {
+    fn urgency_increases_as_expiry_approaches() {
         let day = |day: u64| Duration::from_secs(day * DAY);
         let certificate = Certificate::new(Kind::Node, "n", day(100));
         assert_eq!(
@@ -254,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_survives_the_wire_and_unknown_lines() {
+    fn report_round_trips_and_skips_unknown_lines() {
         let certificate =
             |kind| Certificate::new(kind, "a\t\"b\"\n", Duration::from_secs(u64::MAX));
         let report = Report {

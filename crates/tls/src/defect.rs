@@ -22,11 +22,14 @@ const RSA_VERIFY_BITS_MAX: usize = 8192;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Defect {
     #[error(
-        "is an X.509 version {0} certificate, but only version 3 is supported: reissue it with extensions (for example subjectAltName, with `openssl x509 -extfile`), or use `tinykv cert issue`"
+        "is an X.509 version {0} certificate, but only version 3 is supported: reissue it with \
+         extensions (for example subjectAltName, with `openssl x509 -extfile`), or use `tinykv \
+         cert issue`"
     )]
     Version(u32),
     #[error(
-        "is self-signed: create a separate CA (`tinykv cert ca`) and issue the certificate from it (`tinykv cert issue`)"
+        "is self-signed: create a separate CA (`tinykv cert ca`) and issue the certificate from \
+         it (`tinykv cert issue`)"
     )]
     SelfSigned,
     #[error(
@@ -36,31 +39,39 @@ pub(crate) enum Defect {
     #[error("has an unsupported key ({0}): reissue it with a key of type {SUPPORTED_KEYS}")]
     Key(String),
     #[error(
-        "is signed by the CA \"{issuer}\", whose key is unsupported ({key}): use a CA with a key of type {SUPPORTED_KEYS}"
+        "is signed by the CA \"{issuer}\", whose key is unsupported ({key}): use a CA with a key \
+         of type {SUPPORTED_KEYS}"
     )]
     IssuerKey { issuer: String, key: String },
     #[error(
-        "has an unsupported signature algorithm ({0}) in its chain: reissue it with SHA-256 or SHA-384"
+        "has an unsupported signature algorithm ({0}) in its chain: reissue it with SHA-256 or \
+         SHA-384"
     )]
     Signature(&'static str),
     #[error(
-        "was issued by an untrusted CA, or an intermediate certificate is missing: use a certificate from a CA in the peer's CA file, and append any intermediates to the certificate file"
+        "was issued by an untrusted CA, or an intermediate certificate is missing: use a \
+         certificate from a CA in the peer's CA file, and append any intermediates to the \
+         certificate file"
     )]
     UnknownIssuer,
     #[error(
-        "is not valid for client authentication (extendedKeyUsage lacks clientAuth): reissue it with clientAuth, or with both serverAuth and clientAuth for a node"
+        "is not valid for client authentication (extendedKeyUsage lacks clientAuth): reissue it \
+         with clientAuth, or with both serverAuth and clientAuth for a node"
     )]
     NoClientAuth,
     #[error(
-        "is not valid for server authentication (extendedKeyUsage lacks serverAuth): reissue it with both serverAuth and clientAuth (`tinykv cert issue --role peer`)"
+        "is not valid for server authentication (extendedKeyUsage lacks serverAuth): reissue it \
+         with both serverAuth and clientAuth (`tinykv cert issue --role peer`)"
     )]
     NoServerAuth,
     #[error(
-        "has no subjectAltName, and the common name is not used for host name verification: reissue it with a subjectAltName for {0} (`tinykv cert issue --host {0}`)"
+        "has no subjectAltName, and the common name is not used for host name verification: \
+         reissue it with a subjectAltName for {0} (`tinykv cert issue --host {0}`)"
     )]
     NoHosts(String),
     #[error(
-        "is valid for {hosts}, not for {host}: reissue it with {host} in subjectAltName (`tinykv cert issue --host {host}`)"
+        "is valid for {hosts}, not for {host}: reissue it with {host} in subjectAltName (`tinykv \
+         cert issue --host {host}`)"
     )]
     WrongHost { hosts: String, host: String },
     #[error("has expired (at {}): renew it, or correct the clock", date(*.0))]
@@ -70,12 +81,11 @@ pub(crate) enum Defect {
     #[error("is signed by a CA that expired at {}: replace the CA", date(*.0))]
     CaExpired(Duration),
     #[error(
-        "lacks the role peer ({0}): grant that role to its common name in the roles file (security.roles-path)"
+        "lacks the role peer ({0}): grant that role to its common name in the roles file \
+         (security.roles-path)"
     )]
     NoPeerRole(String),
-    #[error(
-        "has an unsupported critical extension: reissue it without that extension"
-    )]
+    #[error("has an unsupported critical extension: reissue it without that extension")]
     CriticalExtension,
     #[error("cannot be verified ({0}): reissue it, for example with `tinykv cert issue`")]
     Other(String),
@@ -124,7 +134,7 @@ impl Defect {
 
     /// Inspects the certificates for a more precise cause if `error` is vague. `chain` starts with
     /// the end-entity certificate.
-    pub(crate) fn behind(
+    pub(crate) fn diagnose(
         error: &CertificateError,
         chain: &[CertificateDer<'_>],
         cas: &[CertificateDer<'_>],
@@ -169,7 +179,7 @@ impl Defect {
     }
 
     /// Returns whether two defects would break the same connections.
-    pub(crate) fn is_like(&self, other: &Defect) -> bool {
+    pub(crate) fn is_equivalent(&self, other: &Defect) -> bool {
         match (self, other) {
             (
                 Defect::WrongHost { host: a, .. } | Defect::NoHosts(a),

@@ -20,8 +20,8 @@ impl Error {
         Error { message: message.into() }
     }
 
-    pub(crate) fn of_file(file: &Path, why: impl std::fmt::Display) -> Error {
-        Error::new(format!("{}: {why}", file.display()))
+    pub(crate) fn for_file(file: &Path, reason: impl std::fmt::Display) -> Error {
+        Error::new(format!("{}: {reason}", file.display()))
     }
 
     /// Returns the error code.
@@ -35,9 +35,9 @@ impl Error {
 ///
 /// A TLS alert carries no details, so the local configuration `own` is inspected to explain why the
 /// peer rejected this process's certificate.
-pub(crate) fn in_words(error: io::Error, own: &Configs) -> io::Error {
+pub(crate) fn explain(error: io::Error, own: &Configs) -> io::Error {
     let (code, text) = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(cause) => words(cause, own),
+        Some(cause) => describe(cause, own),
         None => return error,
     };
     io::Error::new(error.kind(), format!("{text} [{code}]"))
@@ -46,10 +46,16 @@ pub(crate) fn in_words(error: io::Error, own: &Configs) -> io::Error {
 /// Returns the error for a server that closed the connection during the handshake. The kind is
 /// always `UnexpectedEof`, because callers replace the message of a connection reset with their
 /// own.
-pub(crate) fn cut_short() -> io::Error {
+pub(crate) fn closed_during_handshake() -> io::Error {
     let code = Code::TlsMismatch;
     let kind = io::ErrorKind::UnexpectedEof;
-    io::Error::new(kind, format!("server closed the connection during the TLS handshake: it may not have TLS enabled [{code}]"))
+    io::Error::new(
+        kind,
+        format!(
+            "server closed the connection during the TLS handshake: it may not have TLS enabled \
+             [{code}]"
+        ),
+    )
 }
 
 /// Returns the error for a server whose certificate has `defect`.
@@ -58,7 +64,7 @@ pub(crate) fn rejected(defect: &Defect) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-fn words(error: &rustls::Error, own: &Configs) -> (Code, String) {
+fn describe(error: &rustls::Error, own: &Configs) -> (Code, String) {
     use rustls::Error;
     let text = match error {
         Error::InvalidMessage(_) => return (Code::TlsMismatch, "peer is not using TLS".to_owned()),
@@ -66,8 +72,13 @@ fn words(error: &rustls::Error, own: &Configs) -> (Code, String) {
             "server requires a client certificate, but none was provided".to_owned()
         }
         Error::AlertReceived(alert) => match rejection(*alert, own) {
-            Some(why) => format!("peer rejected the local certificate: {why}"),
-            None => return (Code::TlsMismatch, format!("peer closed the connection with TLS alert {alert:?}")),
+            Some(reason) => format!("peer rejected the local certificate: {reason}"),
+            None => {
+                return (
+                    Code::TlsMismatch,
+                    format!("peer closed the connection with TLS alert {alert:?}"),
+                );
+            }
         },
         Error::NoCertificatesPresented => "peer presented no certificate".to_owned(),
         Error::InvalidCertificate(problem) => {
@@ -92,7 +103,9 @@ fn rejection(alert: Alert, own: &Configs) -> Option<String> {
         ) => {
             format!("it {defect}")
         }
-        (Alert::CertificateExpired, _) => "it has expired, or the clocks of the two machines differ".to_owned(),
+        (Alert::CertificateExpired, _) => {
+            "it has expired, or the clocks of the two machines differ".to_owned()
+        }
         (
             Alert::BadCertificate
             | Alert::UnsupportedCertificate

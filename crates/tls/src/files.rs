@@ -22,7 +22,7 @@ use crate::{
     certificate::parse,
     defect::{Defect, RSA_SIGN_BITS_MAX, has_issued, is_self_issued},
     node::Node,
-    verify::Explaining,
+    verify::ExplainingVerifier,
 };
 
 /// ALPN protocol ids. gRPC uses HTTP/2, and the HTTP API accepts both versions.
@@ -94,7 +94,7 @@ impl Configs {
         let has_expired = old.iter().any(|defect| matches!(defect, Defect::Expired(_)));
         new.defects(node, now).into_iter().find(|defect| match defect {
             Defect::Expired(_) | Defect::NotYetValid(_) if has_expired => true,
-            _ => !has_expired && !old.iter().any(|old| old.is_like(defect)),
+            _ => !has_expired && !old.iter().any(|old| old.is_equivalent(defect)),
         })
     }
 }
@@ -122,21 +122,22 @@ impl Files {
         let provider = provider();
         let cas: Arc<[_]> = certificates(&self.ca)?.into();
         let roots = Arc::new(roots(&self.ca, &cas)?);
-        let failed = |error: rustls::Error| Error::of_file(&self.cert, error);
+        let failed = |error: rustls::Error| Error::for_file(&self.cert, error);
         let servers: Arc<dyn ServerCertVerifier> =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
                 .build()
-                .map_err(|error| Error::of_file(&self.ca, error))?;
-        let clients = verifier(roots, &provider).map_err(|why| Error::of_file(&self.ca, why))?;
+                .map_err(|error| Error::for_file(&self.ca, error))?;
+        let clients =
+            verifier(roots, &provider).map_err(|reason| Error::for_file(&self.ca, reason))?;
         let verifier: Arc<dyn ClientCertVerifier> =
-            Arc::new(Explaining { inner: clients, cas: Arc::clone(&cas) });
+            Arc::new(ExplainingVerifier { inner: clients, cas: Arc::clone(&cas) });
         // rustls marks every custom verifier as dangerous. This one only rewords the errors of the
         // standard verifier.
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(failed)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Explaining {
+            .with_custom_certificate_verifier(Arc::new(ExplainingVerifier {
                 inner: servers,
                 cas: Arc::clone(&cas),
             }));
@@ -147,20 +148,20 @@ impl Files {
 
         let chain = certificates(&self.cert)?;
         let key = private_key(&self.key)?;
-        let foreign_key = |error| self.explain_unusable_pair(&chain, error);
+        let unusable_pair = |error| self.explain_unusable_pair(&chain, error);
         let own = builder.with_client_auth_cert(chain.clone(), key.clone_key());
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(failed)?
             .with_client_cert_verifier(Arc::clone(&verifier))
             .with_single_cert(chain.clone(), key)
-            .map_err(foreign_key)?;
+            .map_err(unusable_pair)?;
         server.alpn_protocols = vec![HTTP_2.to_vec(), HTTP_1.to_vec()];
         // Disable session resumption, so that a reconnecting client's certificate is checked for
         // expiry again. Connections are long-lived, so full handshakes are rare.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        let (client, expiries) = (client(own.map_err(foreign_key)?), expiries(&chain, &cas));
+        let (client, expiries) = (client(own.map_err(unusable_pair)?), expiries(&chain, &cas));
         Ok(Configs { client, server: Some(Arc::new(server)), chain, verifier, expiries })
     }
 
@@ -170,22 +171,24 @@ impl Files {
         let defect = leaf.as_ref().and_then(|leaf| Defect::in_leaf(leaf, RSA_SIGN_BITS_MAX));
         let cert = self.cert.display();
         match (defect, error) {
-            (Some(defect), _) => Error::of_file(&self.cert, defect),
+            (Some(defect), _) => Error::for_file(&self.cert, defect),
             (None, rustls::Error::InconsistentKeys(_)) => {
                 let fix = if leaf.is_some_and(|leaf| leaf.is_ca()) {
-                    "the certificate file starts with a CA certificate, but must start with the certificate for this key"
+                    "the certificate file starts with a CA certificate, but must start with the \
+                     certificate for this key"
                 } else {
                     "use the certificate and the key that were issued together"
                 };
-                Error::of_file(&self.key, format!("does not match the certificate {cert}: {fix}"))
+                Error::for_file(&self.key, format!("does not match the certificate {cert}: {fix}"))
             }
             (None, rustls::Error::InvalidCertificate(problem)) => {
-                Error::of_file(&self.cert, Defect::from_error(&problem))
+                Error::for_file(&self.cert, Defect::from_error(&problem))
             }
-            (None, other) => Error::of_file(
+            (None, other) => Error::for_file(
                 &self.key,
                 format!(
-                    "is corrupt or does not match the certificate {cert} ({other}): copy the key again, or issue a new certificate"
+                    "is corrupt or does not match the certificate {cert} ({other}): copy the key \
+                     again, or issue a new certificate"
                 ),
             ),
         }
@@ -194,27 +197,32 @@ impl Files {
 
 /// Reads a PEM private key from a file.
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, Error> {
-    let bytes = std::fs::read(file).map_err(|error| Error::of_file(file, error))?;
+    let bytes = std::fs::read(file).map_err(|error| Error::for_file(file, error))?;
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| {
         let text = String::from_utf8_lossy(&bytes);
-        let why = if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("4,ENCRYPTED") {
-            "is encrypted with a passphrase, which is not supported: decrypt it with `openssl pkey -in FILE -out NEW`".to_owned()
+        let reason = if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("4,ENCRYPTED")
+        {
+            "is encrypted with a passphrase, which is not supported: decrypt it with `openssl \
+             pkey -in FILE -out NEW`"
+                .to_owned()
         } else if matches!(error, pem::Error::NoItemsFound) {
-            "contains no PEM private key: check the key path, or convert a DER key with `openssl pkey -inform der`".to_owned()
+            "contains no PEM private key: check the key path, or convert a DER key with `openssl \
+             pkey -inform der`"
+                .to_owned()
         } else {
             malformed(&error)
         };
-        Error::of_file(file, why)
+        Error::for_file(file, reason)
     })
 }
 
 fn malformed(error: &pem::Error) -> String {
-    let why = match error {
+    let reason = match error {
         pem::Error::MissingSectionEnd { .. } => "the END line is missing",
         pem::Error::IllegalSectionStart { .. } => "a BEGIN line is malformed",
         _ => "it cannot be decoded",
     };
-    format!("is not valid PEM ({why}): copy the file again")
+    format!("is not valid PEM ({reason}): copy the file again")
 }
 
 fn client(mut config: ClientConfig) -> Arc<ClientConfig> {
@@ -234,16 +242,17 @@ pub fn provider() -> Arc<CryptoProvider> {
 
 /// Reads the PEM certificates in a file. Fails if there are none.
 pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let bytes = std::fs::read(file).map_err(|error| Error::of_file(file, error))?;
+    let bytes = std::fs::read(file).map_err(|error| Error::for_file(file, error))?;
     match CertificateDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>() {
         Ok(found) if !found.is_empty() => Ok(found),
         // A DER file starts with an ASN.1 SEQUENCE tag.
-        _ if bytes.starts_with(&[0x30, 0x82]) => Err(Error::of_file(
+        _ if bytes.starts_with(&[0x30, 0x82]) => Err(Error::for_file(
             file,
-            "is in DER or PKCS #12 format, not PEM: convert it with `openssl x509 -inform der` or `openssl pkcs12 -nodes`",
+            "is in DER or PKCS #12 format, not PEM: convert it with `openssl x509 -inform der` or \
+             `openssl pkcs12 -nodes`",
         )),
-        Ok(_) => Err(Error::of_file(file, "contains no PEM certificate")),
-        Err(error) => Err(Error::of_file(file, malformed(&error))),
+        Ok(_) => Err(Error::for_file(file, "contains no PEM certificate")),
+        Err(error) => Err(Error::for_file(file, malformed(&error))),
     }
 }
 
@@ -252,7 +261,7 @@ pub(crate) fn roots(file: &Path, cas: &[CertificateDer<'static>]) -> Result<Root
     let mut roots = RootCertStore::empty();
     for certificate in cas {
         roots.add(certificate.clone()).map_err(|error| {
-            Error::of_file(
+            Error::for_file(
                 file,
                 format!("has a malformed CA certificate ({error}): copy the file again"),
             )

@@ -30,6 +30,8 @@ pub use certificate::{Certificate, Kind, Report, Urgency};
 pub use error::Error;
 pub use files::{Files, provider};
 pub use node::PeerCheck;
-pub use security::{Security, Speaks};
+#[allow(deprecated, reason = "released name")]
+pub use security::Speaks;
+pub use security::{Protocol, Security};
 pub use stream::{Encrypted, Stream};
 pub use watched::Watched;

@@ -7,7 +7,7 @@ use webpki::EndEntityCert;
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 const OBJECT_ID: u8 = 0x06;
-const TEXTS: [u8; 3] = [0x0c, 0x13, 0x16];
+const STRING_TAGS: [u8; 3] = [0x0c, 0x13, 0x16];
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
 
 /// Returns the common name of a verified certificate. Returns `None` if it has no common name, or
@@ -28,7 +28,7 @@ fn in_subject(mut subject: &[u8]) -> Option<String> {
             if take(&mut pair, &[OBJECT_ID])? != COMMON_NAME {
                 continue;
             }
-            let text = std::str::from_utf8(take(&mut pair, &TEXTS)?).ok()?;
+            let text = std::str::from_utf8(take(&mut pair, &STRING_TAGS)?).ok()?;
             if name.replace(text.to_owned()).is_some() {
                 return None;
             }
@@ -60,17 +60,17 @@ fn take<'a>(der: &mut &'a [u8], tags: &[u8]) -> Option<&'a [u8]> {
 mod tests {
     use super::*;
 
-    fn value(tag: u8, inside: &[u8]) -> Vec<u8> {
-        [&[tag, u8::try_from(inside.len()).unwrap()], inside].concat()
+    fn value(tag: u8, contents: &[u8]) -> Vec<u8> {
+        [&[tag, u8::try_from(contents.len()).unwrap()], contents].concat()
     }
 
-    fn attribute(what: &[u8], text: &str) -> Vec<u8> {
-        let pair = [value(OBJECT_ID, what), value(TEXTS[0], text.as_bytes())].concat();
+    fn attribute(oid: &[u8], text: &str) -> Vec<u8> {
+        let pair = [value(OBJECT_ID, oid), value(STRING_TAGS[0], text.as_bytes())].concat();
         value(SET, &value(SEQUENCE, &pair))
     }
 
     #[test]
-    fn a_certificate_has_one_common_name_or_none_that_counts() {
+    fn common_name_must_be_unique() {
         let (name, unit) = (attribute(COMMON_NAME, "app"), attribute(&[0x55, 0x04, 0x0b], "u"));
         assert_eq!(in_subject(&[&unit[..], &name].concat()).as_deref(), Some("app"));
         assert_eq!(in_subject(&unit), None);
@@ -79,16 +79,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_short_or_lies_about_its_length_has_no_name() {
+    fn malformed_subject_is_parsed_safely() {
         let name = attribute(COMMON_NAME, "app");
         for length in 1..name.len() {
             assert_eq!(in_subject(&name[..length]), None);
         }
         for at in 0..name.len() {
             for byte in [0, 1, 0x7f, 0x80, 0x81, 0x82, 0x84, 0xff] {
-                let mut lie = name.clone();
-                lie[at] = byte;
-                let found = in_subject(&lie);
+                let mut corrupted = name.clone();
+                corrupted[at] = byte;
+                let found = in_subject(&corrupted);
                 assert!(found.is_none_or(|found| found.len() <= 3));
             }
         }

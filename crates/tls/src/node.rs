@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// How long a client's certificate is reported after its last connection.
-const CLIENT_REMEMBERED_FOR: Duration = Duration::from_secs(DAY);
+const CLIENT_RETENTION: Duration = Duration::from_secs(DAY);
 
 /// The maximum number of client certificates tracked. Further ones are ignored.
 const CLIENTS_MAX: usize = 256;
@@ -91,7 +91,7 @@ impl Node {
 
     /// Records the certificate of a connecting client if it is close to expiry. A renewed
     /// certificate replaces the earlier record.
-    pub(crate) fn note_client(&self, leaf: &CertificateDer<'_>, now: Duration) {
+    pub(crate) fn record_client(&self, leaf: &CertificateDer<'_>, now: Duration) {
         let Some(parsed) = parse(leaf) else { return };
         let certificate = Certificate::of(Kind::Client, &parsed);
         // Skip other nodes, which report their own certificates.
@@ -107,7 +107,7 @@ impl Node {
     /// Returns the expiring certificates of recently connected clients.
     pub(crate) fn clients(&self, now: Duration) -> Vec<Certificate> {
         let clients = &mut self.state().clients;
-        clients.retain(|_, (_, seen)| now.saturating_sub(*seen) < CLIENT_REMEMBERED_FOR);
+        clients.retain(|_, (_, seen)| now.saturating_sub(*seen) < CLIENT_RETENTION);
         clients.values().map(|(certificate, _)| certificate.clone()).collect()
     }
 

@@ -14,7 +14,7 @@ use types::typed::Address;
 use crate::{
     Encrypted, Error, Files, Kind, PeerCheck, Report, Stream, Watched,
     defect::Defect,
-    error::{cut_short, in_words},
+    error::{closed_during_handshake, explain},
     files::{Configs, HTTP_2},
     node::Node,
     stream::read_ahead,
@@ -26,7 +26,7 @@ const HANDSHAKE: u8 = 22;
 
 /// How long to keep a connection open after a failed handshake, so that the client can read the TLS
 /// alert.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A process's transport security: plaintext (the default), TLS, or both while a cluster migrates
 /// to TLS. Clones share the same certificates.
@@ -35,17 +35,21 @@ pub struct Security {
     certificates: Option<Arc<Watched<Configs>>>,
     /// `None` for a client.
     node: Option<Arc<Node>>,
-    takes_plain: bool,
+    allows_plaintext: bool,
 }
 
 /// The application protocol of a connection, which determines the ALPN offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Speaks {
+pub enum Protocol {
     /// gRPC over HTTP/2.
     Grpc,
     /// HTTP/1.
     Http,
 }
+
+/// The former name of [`Protocol`].
+#[deprecated(note = "renamed to `Protocol`")]
+pub use Protocol as Speaks;
 
 impl Security {
     /// Loads the certificates in `files` and requires TLS for all connections.
@@ -76,7 +80,7 @@ impl Security {
                 None => Ok(()),
             };
         let certificates = Watched::open(watched, load).map_err(Error::new)?.reload_if(accept);
-        Ok(Security { certificates: Some(Arc::new(certificates)), node, takes_plain: false })
+        Ok(Security { certificates: Some(Arc::new(certificates)), node, allows_plaintext: false })
     }
 
     /// Declares `address` (`HOST:PORT`) as an advertised address of this node. A certificate that
@@ -118,7 +122,7 @@ impl Security {
     /// Additionally allows plaintext, both for incoming connections and as a fallback for servers
     /// that do not use TLS yet.
     pub fn or_plain(self) -> Security {
-        Security { takes_plain: true, ..self }
+        Security { allows_plaintext: true, ..self }
     }
 
     /// Returns whether TLS is configured.
@@ -127,8 +131,14 @@ impl Security {
     }
 
     /// Returns whether plaintext connections are allowed.
+    pub fn allows_plaintext(&self) -> bool {
+        self.allows_plaintext || !self.has_tls()
+    }
+
+    /// The former name of [`Self::allows_plaintext`].
+    #[deprecated(note = "renamed to `allows_plaintext`")]
     pub fn takes_plain(&self) -> bool {
-        self.takes_plain || !self.has_tls()
+        self.allows_plaintext()
     }
 
     /// Connects to `address` (`HOST:PORT`). With TLS, the server's certificate must be valid for
@@ -138,14 +148,14 @@ impl Security {
     /// # Errors
     /// Fails if the server is unreachable, the handshake fails, or the server's certificate is
     /// rejected.
-    pub async fn connect(&self, address: &str, speaks: Speaks) -> io::Result<Stream> {
+    pub async fn connect(&self, address: &str, protocol: Protocol) -> io::Result<Stream> {
         let stream = dial(address).await?;
         let Some(certificates) = &self.certificates else { return Ok(Stream::Plain(stream)) };
         let own = certificates.current();
         let connector = TlsConnector::from(Arc::clone(&own.client));
-        let protocols = match speaks {
-            Speaks::Grpc => vec![HTTP_2.to_vec()],
-            Speaks::Http => Vec::new(),
+        let protocols = match protocol {
+            Protocol::Grpc => vec![HTTP_2.to_vec()],
+            Protocol::Http => Vec::new(),
         };
         let connector = connector.with_alpn(protocols);
         let connected = connector.connect(host(address)?, read_ahead(stream)).await;
@@ -157,11 +167,11 @@ impl Security {
                 }
                 Ok(Stream::Tls(Box::new(stream)))
             }
-            Err(error) if self.takes_plain && knows_no_tls(&error) => {
+            Err(error) if self.allows_plaintext && is_plaintext_server(&error) => {
                 dial(address).await.map(Stream::Plain)
             }
-            Err(error) if is_cut_short(&error) => Err(cut_short()),
-            Err(error) => Err(in_words(error, &own)),
+            Err(error) if is_disconnect(&error) => Err(closed_during_handshake()),
+            Err(error) => Err(explain(error, &own)),
         }
     }
 
@@ -186,13 +196,13 @@ impl Security {
             Ok(stream) => {
                 let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
                 if let (Some(node), Some(leaf)) = (&self.node, leaf) {
-                    node.note_client(leaf, Duration::from_secs(UnixTime::now().as_secs()));
+                    node.record_client(leaf, Duration::from_secs(UnixTime::now().as_secs()));
                 }
                 Ok(Stream::Tls(Box::new(Encrypted::new(TlsStream::Server(stream), own))))
             }
             Err((error, stream)) => {
-                let _ = timeout(LAST_WORDS, hear_out(stream)).await;
-                Err(in_words(error, &own))
+                let _ = timeout(LINGER_TIMEOUT, drain(stream)).await;
+                Err(explain(error, &own))
             }
         }
     }
@@ -206,7 +216,8 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
     const HEAD_START: Duration = Duration::from_millis(250);
     let mut addresses = tokio::net::lookup_host(address).await?;
     let mut attempts = tokio::task::JoinSet::new();
-    let mut failure = io::Error::new(io::ErrorKind::NotFound, "host name did not resolve to any address");
+    let mut failure =
+        io::Error::new(io::ErrorKind::NotFound, "host name did not resolve to any address");
     let stream = loop {
         if let Some(address) = addresses.next() {
             attempts.spawn(TcpStream::connect(address));
@@ -227,31 +238,32 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
 
 /// Returns the server name that the certificate at `address` must be valid for.
 fn host(address: &str) -> io::Result<ServerName<'static>> {
-    let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
-    let address: Address = address.parse().map_err(|error| wrong(format!("{address} {error}")))?;
+    let invalid = |message: String| io::Error::new(io::ErrorKind::InvalidInput, message);
+    let address: Address =
+        address.parse().map_err(|error| invalid(format!("{address} {error}")))?;
     // Strip the IPv6 zone and the trailing dot of a fully qualified name, since certificates
     // contain neither.
     let host = address.host.split('%').next().unwrap_or_default().trim_end_matches('.');
     ServerName::try_from(host.to_owned()).map_err(|_| {
-        wrong(format!("\"{host}\" is not a valid host name or IP address for TLS verification"))
+        invalid(format!("\"{host}\" is not a valid host name or IP address for TLS verification"))
     })
 }
 
-fn knows_no_tls(error: &io::Error) -> bool {
+fn is_plaintext_server(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    is_cut_short(error) || matches!(cause, Some(rustls::Error::InvalidMessage(_)))
+    is_disconnect(error) || matches!(cause, Some(rustls::Error::InvalidMessage(_)))
 }
 
 /// Returns whether the peer closed the connection. A plaintext server typically does this when it
 /// receives a TLS handshake.
-fn is_cut_short(error: &io::Error) -> bool {
+fn is_disconnect(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
 /// Shuts down the write half and discards the remaining input. Closing with unread data would reset
 /// the connection, and the client might never see the TLS alert.
-async fn hear_out(mut stream: BufReader<TcpStream>) -> io::Result<()> {
+async fn drain(mut stream: BufReader<TcpStream>) -> io::Result<()> {
     stream.shutdown().await?;
     let mut rest = [0; 4096];
     while stream.read(&mut rest).await? != 0 {}

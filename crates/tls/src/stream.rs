@@ -16,7 +16,7 @@ use tokio::{
 use tokio_rustls::TlsStream;
 
 use crate::{
-    error::{in_words, rejected},
+    error::{explain, rejected},
     files::Configs,
     name::common_name,
     node::Node,
@@ -121,7 +121,7 @@ macro_rules! inside {
             Stream::Plain(stream) => Pin::new(stream).$method($($argument),*),
             Stream::Tls(tls) => Pin::new(&mut tls.stream)
                 .$method($($argument),*)
-                .map_err(|error| in_words(error, &tls.own)),
+                .map_err(|error| explain(error, &tls.own)),
         }
     };
 }

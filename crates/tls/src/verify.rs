@@ -14,12 +14,12 @@ use crate::defect::Defect;
 
 /// A verifier that replaces vague rustls errors with a specific [`Defect`].
 #[derive(Debug)]
-pub(crate) struct Explaining<V: ?Sized> {
+pub(crate) struct ExplainingVerifier<V: ?Sized> {
     pub(crate) inner: Arc<V>,
     pub(crate) cas: Arc<[CertificateDer<'static>]>,
 }
 
-impl<V: ?Sized> Explaining<V> {
+impl<V: ?Sized> ExplainingVerifier<V> {
     fn explain(
         &self,
         error: Error,
@@ -29,7 +29,7 @@ impl<V: ?Sized> Explaining<V> {
         let Error::InvalidCertificate(problem) = &error else { return error };
         let chain = iter::once(leaf).chain(intermediates);
         let chain: Vec<_> = chain.map(|der| CertificateDer::from(der.as_ref())).collect();
-        match Defect::behind(problem, &chain, &self.cas) {
+        match Defect::diagnose(problem, &chain, &self.cas) {
             Some(defect) => CertificateError::Other(OtherError(Arc::new(defect))).into(),
             None => error,
         }
@@ -65,7 +65,7 @@ macro_rules! handshake_signatures {
     };
 }
 
-impl ServerCertVerifier for Explaining<dyn ServerCertVerifier> {
+impl ServerCertVerifier for ExplainingVerifier<dyn ServerCertVerifier> {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -81,7 +81,7 @@ impl ServerCertVerifier for Explaining<dyn ServerCertVerifier> {
     handshake_signatures!();
 }
 
-impl ClientCertVerifier for Explaining<dyn ClientCertVerifier> {
+impl ClientCertVerifier for ExplainingVerifier<dyn ClientCertVerifier> {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.inner.root_hint_subjects()
     }

@@ -13,7 +13,7 @@ use arc_swap::ArcSwap;
 use tokio::time::Instant;
 
 /// The minimum time between checks for changed files.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file's inode, size and mtime, used to detect changes. `None` if the file cannot be accessed.
 type Stamp = Option<(u64, u64, i64, i64)>;
@@ -37,7 +37,7 @@ struct Watch {
     stamps: Vec<Stamp>,
     next: Instant,
     /// The last reload error that was logged, to avoid repeating it.
-    said: Option<String>,
+    last_error: Option<String>,
 }
 
 impl<T: Send + Sync + 'static> Watched<T> {
@@ -53,7 +53,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
         // poll.
         let stamps = stamps(&files);
         let current = ArcSwap::from_pointee(load()?);
-        let watch = Watch { stamps, next: Instant::now() + LOOK_EVERY, said: None };
+        let watch = Watch { stamps, next: Instant::now() + POLL_INTERVAL, last_error: None };
         let (load, accept) = (Box::new(load), Box::new(|_: &T, _: &T| Ok(())));
         Ok(Watched { files, load, accept, current, watch: Mutex::new(watch) })
     }
@@ -73,8 +73,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
         if let Ok(mut watch) = self.watch.try_lock() {
             let now = Instant::now();
             if watch.next <= now {
-                watch.next = now + LOOK_EVERY;
-                self.look(&mut watch);
+                watch.next = now + POLL_INTERVAL;
+                self.reload_if_changed(&mut watch);
             }
         }
         self.current.load_full()
@@ -82,7 +82,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
 
     /// Reloads the value if the files have changed. A failed reload is retried on the next poll,
     /// because a certificate and its key are rarely replaced at the same instant.
-    fn look(&self, watch: &mut Watch) {
+    fn reload_if_changed(&self, watch: &mut Watch) {
         let stamps = stamps(&self.files);
         if stamps == watch.stamps {
             return;
@@ -92,14 +92,14 @@ impl<T: Send + Sync + 'static> Watched<T> {
         match (self.load)().and_then(accepted) {
             Ok(new) => {
                 self.current.store(Arc::new(new));
-                (watch.stamps, watch.said) = (stamps, None);
+                (watch.stamps, watch.last_error) = (stamps, None);
                 tracing::info!(file, "reloaded changed files");
             }
-            Err(error) if watch.said.as_ref() != Some(&error) => {
+            Err(error) if watch.last_error.as_ref() != Some(&error) => {
                 tracing::warn!(
                     "reload failed, keeping the previous contents of the files: {error}"
                 );
-                watch.said = Some(error);
+                watch.last_error = Some(error);
             }
             Err(_) => {}
         }

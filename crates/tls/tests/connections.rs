@@ -15,8 +15,8 @@ use std::{
 
 use tempfile::TempDir;
 use tls::{
-    Files, Kind, Security, Speaks, Stream,
-    authority::{self, Purpose, Wanted},
+    Files, Kind, Protocol, Security, Stream,
+    authority::{self, CertificateSpec, Purpose},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -34,27 +34,27 @@ fn days(days: Range<u64>) -> Range<Duration> {
 }
 
 /// A validity period from yesterday to tomorrow.
-const GOOD: Range<u64> = 9..11;
+const VALID: Range<u64> = 9..11;
 
 fn authority() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    authority::create(dir.path(), days(GOOD)).unwrap();
+    authority::create(dir.path(), days(VALID)).unwrap();
     dir
 }
 
-fn issue(dir: &Path, name: &str, hosts: &[&str], purpose: Purpose, good: Range<u64>) -> Files {
+fn issue(dir: &Path, name: &str, hosts: &[&str], purpose: Purpose, valid: Range<u64>) -> Files {
     let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-    let wanted = Wanted { name: name.to_owned(), hosts, purpose, valid: days(good) };
-    let (cert, key) = authority::issue(dir, &wanted).unwrap();
+    let spec = CertificateSpec { name: name.to_owned(), hosts, purpose, valid: days(valid) };
+    let (cert, key) = authority::issue(dir, &spec).unwrap();
     Files { ca: dir.join("ca.pem"), cert, key }
 }
 
 fn node(dir: &Path) -> Files {
-    issue(dir, "node", &["127.0.0.1", "localhost"], Purpose::Node, GOOD)
+    issue(dir, "node", &["127.0.0.1", "localhost"], Purpose::Node, VALID)
 }
 
 fn client(dir: &Path) -> Files {
-    issue(dir, "client", &[], Purpose::Client, GOOD)
+    issue(dir, "client", &[], Purpose::Client, VALID)
 }
 
 /// Starts a server that responds to each connection with "tls" or "plain". Returns its address.
@@ -67,10 +67,10 @@ async fn serve(security: Security) -> String {
             let security = security.clone();
             tokio::spawn(async move {
                 let mut stream = security.accept(stream).await?;
-                let answer: &[u8] = if stream.is_tls() { b"tls" } else { b"plain" };
-                let mut question = [0; 1];
-                stream.read_exact(&mut question).await?;
-                stream.write_all(answer).await?;
+                let response: &[u8] = if stream.is_tls() { b"tls" } else { b"plain" };
+                let mut request = [0; 1];
+                stream.read_exact(&mut request).await?;
+                stream.write_all(response).await?;
                 stream.shutdown().await
             });
         }
@@ -79,104 +79,118 @@ async fn serve(security: Security) -> String {
 }
 
 /// Sends a request and returns the server's response or the error message.
-async fn ask(security: &Security, address: &str) -> Result<String, String> {
-    let asked = async {
-        let mut stream: Stream = security.connect(address, Speaks::Grpc).await?;
+async fn probe(security: &Security, address: &str) -> Result<String, String> {
+    let exchange = async {
+        let mut stream: Stream = security.connect(address, Protocol::Grpc).await?;
         stream.write_all(b"?").await?;
         stream.flush().await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        io::Result::Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        io::Result::Ok(response)
     };
-    asked.await.map_err(|error| error.to_string())
+    exchange.await.map_err(|error| error.to_string())
 }
 
 #[tokio::test]
-async fn who_shows_a_certificate_of_the_authority_comes_in_and_others_hear_why_not() {
+async fn server_accepts_only_valid_client_certificates() {
     let (ours, theirs) = (authority(), authority());
     let (ours, theirs) = (ours.path(), theirs.path());
     let server = serve(Security::open(node(ours)).unwrap()).await;
     let ca = ours.join("ca.pem");
     let from = |files: Files| Security::open(files).unwrap();
-    assert_eq!(ask(&from(client(ours)), &server).await, Ok("tls".to_owned()));
-    assert_eq!(ask(&from(node(ours)), &server).await, Ok("tls".to_owned()));
+    assert_eq!(probe(&from(client(ours)), &server).await, Ok("tls".to_owned()));
+    assert_eq!(probe(&from(node(ours)), &server).await, Ok("tls".to_owned()));
 
-    let nobody = from(Files { ca: ca.clone(), ..Files::default() });
+    let anonymous = from(Files { ca: ca.clone(), ..Files::default() });
     let foreign = from(Files { ca: ca.clone(), ..client(theirs) });
     let expired = from(issue(ours, "expired", &[], Purpose::Client, 1..4));
     let early = from(issue(ours, "early", &[], Purpose::Client, 12..14));
-    for (who, why) in [
-        (&nobody, "server requires a client certificate, but none was provided"),
-        (&foreign, "peer rejected the local certificate: it was issued by an untrusted CA, or an intermediate"),
+    for (security, expected) in [
+        (&anonymous, "server requires a client certificate, but none was provided"),
+        (
+            &foreign,
+            "peer rejected the local certificate: it was issued by an untrusted CA, or an \
+             intermediate",
+        ),
         (&expired, "peer rejected the local certificate: it has expired (at 2"),
         (&early, "peer rejected the local certificate: it is not valid yet (not before 2"),
-        (&from(client(theirs)), "peer certificate was issued by an untrusted CA, or an intermediate"),
+        (
+            &from(client(theirs)),
+            "peer certificate was issued by an untrusted CA, or an intermediate",
+        ),
     ] {
-        let error = ask(who, &server).await.unwrap_err();
-        assert!(error.starts_with(why) && error.ends_with(" [TK2012]"), "{error}");
+        let error = probe(security, &server).await.unwrap_err();
+        assert!(error.starts_with(expected) && error.ends_with(" [TK2012]"), "{error}");
     }
     // `accept` returns plaintext connections, and leaves it to the caller to reject them.
-    assert_eq!(ask(&Security::default(), &server).await, Ok("plain".to_owned()));
+    assert_eq!(probe(&Security::default(), &server).await, Ok("plain".to_owned()));
 }
 
 #[tokio::test]
-async fn a_server_has_to_be_the_one_that_was_dialled() {
+async fn client_verifies_server_host_and_key_usage() {
     let authority = authority();
     let dir = authority.path();
-    let asker = Security::open(client(dir)).unwrap();
-    let elsewhere = issue(dir, "elsewhere", &["10.0.0.5", "store.local"], Purpose::Node, GOOD);
+    let app = Security::open(client(dir)).unwrap();
+    let elsewhere = issue(dir, "elsewhere", &["10.0.0.5", "store.local"], Purpose::Node, VALID);
     let server = serve(Security::open(elsewhere).unwrap()).await;
-    let why = "peer certificate is valid for 10.0.0.5, store.local, not for 127.0.0.1: reissue it with 127.0.0.1 in subjectAltName (`tinykv cert issue --host 127.0.0.1`) [TK2012]";
-    assert_eq!(ask(&asker, &server).await, Err(why.to_owned()));
+    let message = "peer certificate is valid for 10.0.0.5, store.local, not for 127.0.0.1: reissue it with \
+         127.0.0.1 in subjectAltName (`tinykv cert issue --host 127.0.0.1`) [TK2012]";
+    assert_eq!(probe(&app, &server).await, Err(message.to_owned()));
     // A client certificate must not be usable as a server certificate.
-    let thief = issue(dir, "thief", &["127.0.0.1"], Purpose::Client, GOOD);
-    let server = serve(Security::open(thief).unwrap()).await;
-    let why = ask(&asker, &server).await.unwrap_err();
-    assert!(why.starts_with("peer certificate is not valid for server authentication"), "{why}");
+    let impostor = issue(dir, "thief", &["127.0.0.1"], Purpose::Client, VALID);
+    let server = serve(Security::open(impostor).unwrap()).await;
+    let message = probe(&app, &server).await.unwrap_err();
+    assert!(
+        message.starts_with("peer certificate is not valid for server authentication"),
+        "{message}"
+    );
 }
 
 #[tokio::test]
-async fn plain_text_is_spoken_with_those_who_know_no_tls_only_while_a_cluster_moves() {
+async fn plaintext_fallback_is_opt_in() {
     let authority = authority();
     let security = Security::open(node(authority.path())).unwrap();
     let (old, new) = (serve(Security::default()).await, serve(security.clone()).await);
-    let moving = security.clone().or_plain();
-    assert_eq!(ask(&moving, &old).await, Ok("plain".to_owned()));
-    assert_eq!(ask(&moving, &new).await, Ok("tls".to_owned()));
-    let why = ask(&security, &old).await.unwrap_err();
-    assert!(why.ends_with("[TK2011]"), "{why}");
-    assert!(moving.takes_plain() && !security.takes_plain());
+    let migrating = security.clone().or_plain();
+    assert_eq!(probe(&migrating, &old).await, Ok("plain".to_owned()));
+    assert_eq!(probe(&migrating, &new).await, Ok("tls".to_owned()));
+    let message = probe(&security, &old).await.unwrap_err();
+    assert!(message.ends_with("[TK2011]"), "{message}");
+    assert!(migrating.allows_plaintext() && !security.allows_plaintext());
     // A certificate error must not trigger the plaintext fallback.
-    let nobody = Files { ca: authority.path().join("ca.pem"), ..Files::default() };
-    let nobody = Security::open(nobody).unwrap().or_plain();
-    let why = "server requires a client certificate, but none was provided [TK2012]";
-    assert_eq!(ask(&nobody, &new).await, Err(why.to_owned()));
+    let anonymous = Files { ca: authority.path().join("ca.pem"), ..Files::default() };
+    let anonymous = Security::open(anonymous).unwrap().or_plain();
+    let message = "server requires a client certificate, but none was provided [TK2012]";
+    assert_eq!(probe(&anonymous, &new).await, Err(message.to_owned()));
 }
 
 #[tokio::test]
-async fn new_files_are_taken_over_once_they_are_whole() {
+async fn reload_waits_for_matching_certificate_and_key() {
     let authority = authority();
     let dir = authority.path();
-    let asker = Security::open(client(dir)).unwrap();
-    let files = issue(dir, "node", &["10.0.0.5"], Purpose::Node, GOOD);
+    let app = Security::open(client(dir)).unwrap();
+    let files = issue(dir, "node", &["10.0.0.5"], Purpose::Node, VALID);
     let server = serve(Security::open(files.clone()).unwrap()).await;
-    assert!(ask(&asker, &server).await.is_err());
+    assert!(probe(&app, &server).await.is_err());
 
     // Install the new certificate, but keep the old key.
     let old_key = std::fs::read(&files.key).unwrap();
     node(dir);
     let new_key = std::fs::read(&files.key).unwrap();
     std::fs::write(&files.key, old_key).unwrap();
-    later().await;
-    let why = ask(&asker, &server).await.unwrap_err();
-    assert!(why.contains("not for 127.0.0.1"), "the old certificate must still be in use: {why}");
+    advance_clock().await;
+    let error = probe(&app, &server).await.unwrap_err();
+    assert!(
+        error.contains("not for 127.0.0.1"),
+        "the old certificate must still be in use: {error}"
+    );
     std::fs::write(&files.key, new_key).unwrap();
-    later().await;
-    assert_eq!(ask(&asker, &server).await, Ok("tls".to_owned()));
+    advance_clock().await;
+    assert_eq!(probe(&app, &server).await, Ok("tls".to_owned()));
 }
 
 #[tokio::test]
-async fn noise_and_silence_end_nothing_but_their_own_connection() {
+async fn malformed_handshakes_do_not_affect_other_connections() {
     let authority = authority();
     let security = Security::open(node(authority.path())).unwrap();
     let server = serve(security.clone()).await;
@@ -186,46 +200,53 @@ async fn noise_and_silence_end_nothing_but_their_own_connection() {
         let _ = stream.shutdown().await;
         let _ = stream.read_to_end(&mut Vec::new()).await;
     }
-    assert_eq!(ask(&security, &server).await, Ok("tls".to_owned()));
+    assert_eq!(probe(&security, &server).await, Ok("tls".to_owned()));
 }
 
 #[test]
-fn what_does_not_belong_together_is_refused_with_the_file() {
+fn mismatched_files_and_invalid_names_are_rejected() {
     let (ours, theirs) = (authority(), authority());
     let (ours, theirs) = (ours.path(), theirs.path());
-    let (node, other) = (node(ours), issue(ours, "other", &[], Purpose::Node, GOOD));
-    let why = |files: Files| {
+    let (node, other) = (node(ours), issue(ours, "other", &[], Purpose::Node, VALID));
+    let open_error = |files: Files| {
         let error = Security::open(files).unwrap_err();
         assert_eq!(error.code(), types::Code::InvalidCertificate);
         error.to_string().replace(&format!("{}/", ours.display()), "")
     };
     assert_eq!(
-        why(Files { key: other.key, ..node.clone() }),
-        "other-key.pem: does not match the certificate node.pem: use the certificate and the key that were issued together"
+        open_error(Files { key: other.key, ..node.clone() }),
+        "other-key.pem: does not match the certificate node.pem: use the certificate and the key \
+         that were issued together"
     );
-    assert!(why(Files { ca: ours.join("x.pem"), ..node.clone() }).starts_with("x.pem: "));
+    assert!(open_error(Files { ca: ours.join("x.pem"), ..node.clone() }).starts_with("x.pem: "));
     let swapped = Files { cert: node.key.clone(), ..node };
-    assert_eq!(why(swapped), "node-key.pem: contains no PEM certificate");
+    assert_eq!(open_error(swapped), "node-key.pem: contains no PEM certificate");
 
-    let refused = |dir: &Path, name: &str| {
-        let wanted = Wanted {
+    let issue_error = |dir: &Path, name: &str| {
+        let spec = CertificateSpec {
             name: name.to_owned(),
             hosts: Vec::new(),
             purpose: Purpose::Client,
-            valid: days(GOOD),
+            valid: days(VALID),
         };
-        authority::issue(dir, &wanted).unwrap_err().to_string()
+        authority::issue(dir, &spec).unwrap_err().to_string()
     };
     for name in ["", "ca", "a/b", "..", "a-key", "ä", &"n".repeat(65)] {
-        refused(ours, name);
+        issue_error(ours, name);
     }
-    assert!(authority::create(ours, days(GOOD)).unwrap_err().to_string().contains("already exists"));
+    assert!(
+        authority::create(ours, days(VALID)).unwrap_err().to_string().contains("already exists")
+    );
     std::fs::copy(theirs.join("ca.pem"), ours.join("ca.pem")).unwrap();
-    assert!(refused(ours, "a").contains("is not a CA certificate"), "{}", refused(ours, "a"));
+    assert!(
+        issue_error(ours, "a").contains("is not a CA certificate"),
+        "{}",
+        issue_error(ours, "a")
+    );
 }
 
 /// Advances the clock past the file poll and role check intervals.
-async fn later() {
+async fn advance_clock() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(2)).await;
     tokio::time::resume();
@@ -238,7 +259,7 @@ fn fixture(ca: &str, cert: &str, key: &str) -> Files {
     Files { ca: dir.join(ca), cert: dir.join(cert), key: dir.join(key) }
 }
 
-fn assert_names(text: &str, cause: &str, fix: &str) {
+fn assert_explains(text: &str, cause: &str, fix: &str) {
     assert!(
         text.contains(cause) && text.contains(fix),
         "expected {cause:?} and {fix:?} in: {text}"
@@ -251,12 +272,12 @@ async fn both_errors(client: &Security, server: &Security) -> [String; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let accept = async { server.accept(listener.accept().await.unwrap().0).await };
-    let (asked, accepted) = tokio::join!(ask(client, &address), accept);
-    [asked.unwrap_err(), accepted.unwrap_err().to_string()]
+    let (probed, accepted) = tokio::join!(probe(client, &address), accept);
+    [probed.unwrap_err(), accepted.unwrap_err().to_string()]
 }
 
 #[test]
-fn files_that_cannot_be_loaded_are_explained() {
+fn load_errors_explain_cause_and_fix() {
     for (cert, key, cause, fix) in [
         ("v1", "leaf", "v1.pem: is an X.509 version 1", "-extfile"),
         ("p521", "p521", "p521.pem: has an unsupported key (ECDSA on curve P-521)", "P-256"),
@@ -266,7 +287,7 @@ fn files_that_cannot_be_loaded_are_explained() {
         ("ca", "leaf", "starts with a CA certificate", "must start with"),
         ("good", "p521", "does not match the certificate", "issue a new certificate"),
     ] {
-        assert_names(
+        assert_explains(
             &Security::open(fixture("ca", cert, key)).unwrap_err().to_string(),
             cause,
             fix,
@@ -280,10 +301,10 @@ fn files_that_cannot_be_loaded_are_explained() {
     ] {
         std::fs::write(&file, bytes).unwrap();
         let error = Security::open(Files { cert: file.path().to_owned(), ..good.clone() });
-        assert_names(&error.unwrap_err().to_string(), cause, fix);
+        assert_explains(&error.unwrap_err().to_string(), cause, fix);
     }
     let error = Security::open(Files { key: good.cert.clone(), ..good }).unwrap_err();
-    assert_names(&error.to_string(), "contains no PEM private key", "check the key path");
+    assert_explains(&error.to_string(), "contains no PEM private key", "check the key path");
 }
 
 #[tokio::test]
@@ -313,24 +334,24 @@ async fn rejected_certificates_are_explained_on_both_sides() {
         let (bad, good) = (open(bad), open(good));
 
         bad.advertise("127.0.0.1:1");
-        assert_names(&bad.report().unwrap().defects.join("\n"), cause, fix);
+        assert_explains(&bad.report().unwrap().defects.join("\n"), cause, fix);
         for (fails, client, server) in [(fails_as[0], &bad, &good), (fails_as[1], &good, &bad)] {
             if !fails {
-                assert_eq!(ask(client, &serve(server.clone()).await).await.as_deref(), Ok("tls"));
+                assert_eq!(probe(client, &serve(server.clone()).await).await.as_deref(), Ok("tls"));
                 continue;
             }
             let [at_client, at_server] = both_errors(client, server).await;
-            assert_names(&at_client, cause, fix);
+            assert_explains(&at_client, cause, fix);
             assert!(at_client.ends_with("[TK2012]"), "{at_client}");
             if std::ptr::eq(server, &good) {
-                assert_names(&at_server, cause, fix);
+                assert_explains(&at_server, cause, fix);
             }
         }
     }
 }
 
 #[tokio::test]
-async fn a_node_with_roles_only_talks_to_servers_that_are_peers() {
+async fn node_requires_peer_role_from_servers() {
     let authority = authority();
     let files = node(authority.path());
     let server = serve(Security::open(files.clone()).unwrap()).await;
@@ -342,18 +363,18 @@ async fn a_node_with_roles_only_talks_to_servers_that_are_peers() {
         false => Err("node has read".to_owned()),
     };
     let dialler = Security::open_node(files, Some(Box::new(check))).unwrap().or_plain();
-    assert_eq!(ask(&dialler, &server).await.as_deref(), Ok("tls"));
+    assert_eq!(probe(&dialler, &server).await.as_deref(), Ok("tls"));
 
-    let mut open = dialler.connect(&server, Speaks::Grpc).await.unwrap();
+    let mut open = dialler.connect(&server, Protocol::Grpc).await.unwrap();
     is_peer.store(false, Ordering::SeqCst);
-    let error = dialler.connect(&server, Speaks::Grpc).await.unwrap_err().to_string();
-    assert_names(&error, "lacks the role peer (node has read)", "security.roles-path");
-    later().await;
+    let error = dialler.connect(&server, Protocol::Grpc).await.unwrap_err().to_string();
+    assert_explains(&error, "lacks the role peer (node has read)", "security.roles-path");
+    advance_clock().await;
     assert_eq!(open.write_all(b"?").await.unwrap_err().to_string(), error);
 }
 
 #[tokio::test]
-async fn a_reload_keeps_the_old_certificate_if_the_new_one_is_unusable() {
+async fn reload_keeps_old_certificate_if_new_one_is_unusable() {
     let (ours, theirs) = (authority(), authority());
     let (dir, theirs) = (ours.path(), theirs.path());
     let files = node(dir);
@@ -361,7 +382,7 @@ async fn a_reload_keeps_the_old_certificate_if_the_new_one_is_unusable() {
     let security = Security::open_node(files.clone(), Some(Box::new(check))).unwrap();
     security.advertise("127.0.0.1:1");
     let (before, server) = (security.report(), serve(security.clone()).await);
-    let asker = Security::open(issue(dir, "app", &[], Purpose::Client, 9..100)).unwrap();
+    let app = Security::open(issue(dir, "app", &[], Purpose::Client, 9..100)).unwrap();
     let install = |new: Files| {
         std::fs::rename(new.cert, &files.cert).unwrap();
         std::fs::rename(new.key, &files.key).unwrap();
@@ -375,17 +396,17 @@ async fn a_reload_keeps_the_old_certificate_if_the_new_one_is_unusable() {
         (theirs, "node", "127.0.0.1", Purpose::Node, 9..99),
     ] {
         install(issue(ca, name, &[host], purpose, valid));
-        later().await;
+        advance_clock().await;
         assert_eq!(security.report(), before);
-        assert_eq!(ask(&asker, &server).await.as_deref(), Ok("tls"));
+        assert_eq!(probe(&app, &server).await.as_deref(), Ok("tls"));
     }
     install(issue(dir, "node", &["127.0.0.1"], Purpose::Node, 9..99));
-    later().await;
+    advance_clock().await;
     assert!(before.unwrap().certificates[0] < security.report().unwrap().certificates[0]);
 }
 
 #[tokio::test]
-async fn a_node_reports_its_chain_and_the_expiring_certificates_of_clients() {
+async fn report_lists_chain_and_expiring_client_certificates() {
     let names = |security: &Security| -> Vec<(Kind, String)> {
         let certificates = security.report().unwrap().certificates;
         certificates.into_iter().map(|found| (found.kind, found.name)).collect()
@@ -401,18 +422,19 @@ async fn a_node_reports_its_chain_and_the_expiring_certificates_of_clients() {
     let server = serve(security.clone()).await;
     for (valid, is_reported) in [(9..20, true), (9..99, false)] {
         let app = Security::open(issue(dir, "app", &[], Purpose::Client, valid)).unwrap();
-        ask(&app, &server).await.unwrap();
+        probe(&app, &server).await.unwrap();
         assert_eq!(names(&security).contains(&(Kind::Client, "app".to_owned())), is_reported);
     }
 }
 
 #[test]
-fn hosts_are_names_or_addresses_in_any_usual_spelling() {
+fn hosts_are_normalized_and_validated() {
     let authority = authority();
     let dir = authority.path();
     let hosts =
         ["[fd00::1]", "FD00:0::2", "fe80::3%eth0", "DB1.Example.com.", "*.db.test", "store_1"];
-    let security = Security::open_node(issue(dir, "n", &hosts, Purpose::Node, GOOD), None).unwrap();
+    let security =
+        Security::open_node(issue(dir, "n", &hosts, Purpose::Node, VALID), None).unwrap();
     for host in [
         "[fd00::1]",
         "[fd00::2]",
@@ -426,9 +448,13 @@ fn hosts_are_names_or_addresses_in_any_usual_spelling() {
     }
     assert_eq!(security.report().unwrap().defects, [""; 0]);
     security.advertise("[fd00::9]:2379");
-    assert_names(&security.report().unwrap().defects.concat(), "not for fd00::9", "--host fd00::9");
+    assert_explains(
+        &security.report().unwrap().defects.concat(),
+        "not for fd00::9",
+        "--host fd00::9",
+    );
 
-    for (host, why) in [
+    for (host, cause) in [
         ("10.0.0.1:2379", "has a port: give only the host, 10.0.0.1"),
         ("https://[fd00::1]:2379", "has a port: give only the host, fd00::1"),
         ("0.0.0.0", "listen address"),
@@ -438,8 +464,12 @@ fn hosts_are_names_or_addresses_in_any_usual_spelling() {
         ("10.0.0.256", "is not a host name"),
     ] {
         let hosts = vec![host.to_owned()];
-        let wanted =
-            Wanted { name: "n".to_owned(), hosts, purpose: Purpose::Node, valid: days(GOOD) };
-        assert_names(&authority::issue(dir, &wanted).unwrap_err().to_string(), why, host);
+        let spec = CertificateSpec {
+            name: "n".to_owned(),
+            hosts,
+            purpose: Purpose::Node,
+            valid: days(VALID),
+        };
+        assert_explains(&authority::issue(dir, &spec).unwrap_err().to_string(), cause, host);
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{error::Error, hint::black_box, time::Duration};
 
-use engine::{Family, Kind, Options, Snapshot, WriteBatch};
+use engine::{ColumnFamily, Kind, Options, Snapshot, WriteBatch};
 use runtime::{Clock, real::RealClock};
 use txn::{CursorOptions, Key, Read, SHORT_VALUE_MAX, Write, WriteKind};
 use types::{Bytes, KeyRange, TimeStamp};
@@ -41,14 +41,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Round 0 is a warm-up and is not measured.
     for round in 0..=ROUNDS {
         for ((_, options), times) in kinds.iter().zip(&mut times) {
-            let began = clock.monotonic();
+            let started = clock.monotonic();
             let found = match options {
-                None => walk(&*snapshot)?,
+                None => raw_scan(&*snapshot)?,
                 Some(options) => scan(&*snapshot, *options)?,
             };
             assert_eq!(found, rows);
             if 0 < round {
-                times.push(clock.monotonic() - began);
+                times.push(clock.monotonic() - started);
             }
         }
     }
@@ -69,24 +69,24 @@ fn put(batch: &mut WriteBatch, row: u64, value: Bytes) {
     let mut write = Write::new(WriteKind::Put, start_ts);
     match value.len() <= SHORT_VALUE_MAX {
         true => write.short_value = Some(value),
-        false => batch.put(Family::Default, key.at(start_ts), value),
+        false => batch.put(ColumnFamily::Default, key.at(start_ts), value),
     }
-    batch.put(Family::Write, key.at(commit_ts), write.encode());
+    batch.put(ColumnFamily::Write, key.at(commit_ts), write.encode());
 }
 
 /// Iterates over all write records and long values, and returns the number of write records.
-fn walk(snapshot: &dyn Snapshot) -> Result<u64, engine::Error> {
-    walk_one(snapshot, Family::Default)?;
-    walk_one(snapshot, Family::Write)
+fn raw_scan(snapshot: &dyn Snapshot) -> Result<u64, engine::Error> {
+    raw_scan_cf(snapshot, ColumnFamily::Default)?;
+    raw_scan_cf(snapshot, ColumnFamily::Write)
 }
 
-fn walk_one(snapshot: &dyn Snapshot, family: Family) -> Result<u64, engine::Error> {
+fn raw_scan_cf(snapshot: &dyn Snapshot, family: ColumnFamily) -> Result<u64, engine::Error> {
     let mut iter = snapshot.iter(family, &KeyRange::all())?;
-    let (mut is_there, mut rows) = (iter.seek_to_first()?, 0);
-    while is_there {
+    let (mut valid, mut rows) = (iter.seek_to_first()?, 0);
+    while valid {
         black_box((iter.key(), iter.value()));
         rows += 1;
-        is_there = iter.next()?;
+        valid = iter.next()?;
     }
     Ok(rows)
 }

@@ -70,7 +70,7 @@ impl Concurrency {
         }
         match shared.locks.get(Key::new(key.clone()).encoded()) {
             None => Ok(()),
-            Some((key, lock)) => judge(key, lock, read),
+            Some((key, lock)) => check_memory_lock(key, lock, read),
         }
     }
 
@@ -88,24 +88,24 @@ impl Concurrency {
         }
         let precedes =
             |one: &KeyRange, next: &KeyRange| !one.end.is_empty() && one.end <= next.start;
-        let are_in_order = ranges.is_sorted_by(precedes);
+        let is_sorted = ranges.is_sorted_by(precedes);
         let all = match ranges {
             [only] => only.clone(),
-            [first, .., last] if are_in_order => {
+            [first, .., last] if is_sorted => {
                 KeyRange { start: first.start.clone(), end: last.end.clone() }
             }
             _ => KeyRange::all(),
         };
-        let is_inside = |key: &Bytes| match are_in_order {
+        let is_inside = |key: &Bytes| match is_sorted {
             true => {
-                let behind = ranges.partition_point(|range| range.start <= *key);
-                ranges[..behind].last().is_some_and(|range| range.contains(key))
+                let idx = ranges.partition_point(|range| range.start <= *key);
+                ranges[..idx].last().is_some_and(|range| range.contains(key))
             }
             false => ranges.iter().any(|range| range.contains(key)),
         };
         let shared = self.shared();
         let mut inside = shared.in_range(&all).filter(|(key, _)| is_inside(key.user()));
-        inside.try_for_each(|(key, lock)| judge(key, lock, read))
+        inside.try_for_each(|(key, lock)| check_memory_lock(key, lock, read))
     }
 
     /// Returns a `Locked` error for the first in-memory lock in the user key range `range` whose
@@ -121,12 +121,13 @@ impl Concurrency {
     /// Returns the encoded keys in `range` whose in-memory locks may commit at or below `ts`. Each
     /// key comes with the highest timestamp at which its lock is known not to commit. If `max_ts`
     /// was already raised to `ts`, no further such locks can appear.
-    pub fn open_at(&self, range: &KeyRange, ts: TimeStamp) -> Vec<(Bytes, TimeStamp)> {
+    pub fn pending_locks(&self, range: &KeyRange, ts: TimeStamp) -> Vec<(Bytes, TimeStamp)> {
         let shared = self.shared();
         let from = (Bound::Included(range.start.clone()), Bound::Unbounded);
         let inside = shared.locks.range(from).take_while(|(key, _)| range.contains(key));
-        let open = inside.filter(|(_, (_, lock))| lock.min_commit_ts <= ts);
-        open.map(|(key, (_, lock))| (key.clone(), until(lock.start_ts, lock.min_commit_ts)))
+        let pending = inside.filter(|(_, (_, lock))| lock.min_commit_ts <= ts);
+        pending
+            .map(|(key, (_, lock))| (key.clone(), until(lock.start_ts, lock.min_commit_ts)))
             .collect()
     }
 
@@ -184,8 +185,8 @@ impl Shared {
     }
 }
 
-fn judge(key: &Key, lock: &Lock, read: &Read<'_>) -> Result<(), KeyError> {
-    match read.judge(key, lock)? {
+fn check_memory_lock(key: &Key, lock: &Lock, read: &Read<'_>) -> Result<(), KeyError> {
+    match read.check_lock(key, lock)? {
         LockVerdict::Pass => Ok(()),
         // The snapshot may not contain this lock yet, so the reader cannot read through it and must
         // retry.

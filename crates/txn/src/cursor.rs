@@ -10,7 +10,7 @@
 
 use std::{cmp::Ordering, fmt, mem};
 
-use engine::{Family, Iter, Snapshot};
+use engine::{ColumnFamily, Iter, Snapshot};
 use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError};
 
 use crate::{
@@ -69,7 +69,7 @@ enum Value {
     /// In the `copied` buffer, because the `records` iterator has already advanced.
     Copied,
     /// Under the `values` iterator.
-    Beside,
+    InDefaultCf,
     /// An owned value, from the slow path or from a point lookup of a long value.
     Shared(Bytes),
 }
@@ -94,19 +94,20 @@ impl<'a> Read<'a> {
         range: &KeyRange,
         options: CursorOptions,
     ) -> Result<Cursor<'a>> {
-        let locks = first(snapshot, Family::Lock, &layout::stored_range(range), options.reverse)?;
-        Ok(Cursor { locks: Some(locks), ..self.cursor_past_locks(snapshot, range, options)? })
+        let locks =
+            open_iter(snapshot, ColumnFamily::Lock, &layout::stored_range(range), options.reverse)?;
+        Ok(Cursor { locks: Some(locks), ..self.cursor_ignoring_locks(snapshot, range, options)? })
     }
 
     /// Like [`cursor`](Read::cursor), but ignores locks.
-    pub(crate) fn cursor_past_locks(
+    pub(crate) fn cursor_ignoring_locks(
         &self,
         snapshot: &'a dyn Snapshot,
         range: &KeyRange,
         options: CursorOptions,
     ) -> Result<Cursor<'a>> {
         let stored = layout::stored_range(range);
-        let records = first(snapshot, Family::Write, &stored, options.reverse)?;
+        let records = open_iter(snapshot, ColumnFamily::Write, &stored, options.reverse)?;
         Ok(Cursor {
             read: *self,
             snapshot,
@@ -144,17 +145,17 @@ impl Cursor<'_> {
         loop {
             if mem::take(&mut self.is_at_newest) {
                 self.records.next()?;
-                self.pass_versions()?;
+                self.skip_versions()?;
             }
             let Some(next) = self.find_next()? else { return Ok(false) };
             let exists = match (next, self.options.reverse) {
-                (Next::Records, false) => self.glance()?,
-                (Next::Records, true) => self.glance_back()?,
+                (Next::Records, false) => self.read_fast()?,
+                (Next::Records, true) => self.read_fast_reverse()?,
                 (Next::Lock | Next::Both, _) => None,
             };
             let exists = match exists {
                 Some(exists) => exists,
-                None => self.look(next)?,
+                None => self.read_slow(next)?,
             };
             if exists {
                 return Ok(true);
@@ -166,7 +167,7 @@ impl Cursor<'_> {
     pub(crate) fn pair(&self) -> KvPair {
         let value = match (&self.value, &self.values) {
             (Value::Shared(value), _) => value.clone(),
-            (Value::Beside, Some(values)) => values.value_bytes(),
+            (Value::InDefaultCf, Some(values)) => values.value_bytes(),
             _ => Bytes::copy_from_slice(self.value()),
         };
         KvPair { key: Bytes::copy_from_slice(&self.key), value }
@@ -180,7 +181,7 @@ impl Cursor<'_> {
                 &record[record.len() - len..]
             }
             Value::Copied => &self.copied,
-            Value::Beside => self.values.as_ref().map_or(&[], |values| values.value()),
+            Value::InDefaultCf => self.values.as_ref().map_or(&[], |values| values.value()),
             Value::Shared(value) => value,
         }
     }
@@ -193,7 +194,7 @@ impl Cursor<'_> {
         if !self.records.valid() {
             return Ok(Some(Next::Lock));
         }
-        let order = locks.key().cmp(cut(self.records.key())?.0);
+        let order = locks.key().cmp(split_write_key(self.records.key())?.0);
         Ok(Some(match if self.options.reverse { order.reverse() } else { order } {
             Ordering::Less => Next::Lock,
             Ordering::Equal => Next::Both,
@@ -204,8 +205,8 @@ impl Cursor<'_> {
     /// Reads an unlocked key on the forward fast path, using only its newest write record. Returns
     /// whether the key exists and, if so, makes it the current pair. Returns `None` if the slow
     /// path is needed.
-    fn glance(&mut self) -> Result<Option<bool>> {
-        let (encoded, commit_ts) = cut(self.records.key())?;
+    fn read_fast(&mut self) -> Result<Option<bool>> {
+        let (encoded, commit_ts) = split_write_key(self.records.key())?;
         if self.read.version < commit_ts {
             return Ok(None);
         }
@@ -223,7 +224,7 @@ impl Cursor<'_> {
         self.value = match short {
             _ if self.options.key_only => Value::InRecord(0),
             Some(len) => Value::InRecord(len),
-            None => self.load(start_ts)?,
+            None => self.load_long_value(start_ts)?,
         };
         Ok(Some(true))
     }
@@ -231,16 +232,16 @@ impl Cursor<'_> {
     /// Reads an unlocked key on the reverse fast path, and moves the iterator past the key. Records
     /// arrive oldest first, so the last visible put or delete wins. Returns `None` if the slow path
     /// is needed.
-    fn glance_back(&mut self) -> Result<Option<bool>> {
+    fn read_fast_reverse(&mut self) -> Result<Option<bool>> {
         if self.read.checks_for_newer() {
             return Ok(None);
         }
-        replace(&mut self.encoded, cut(self.records.key())?.0);
+        replace(&mut self.encoded, split_write_key(self.records.key())?.0);
         // `Some` if the latest visible change is a put. The inner value is its `start_ts` if the
         // put has a long value.
         let mut put: Option<Option<TimeStamp>> = None;
         for _ in 0..STEPS_BEFORE_SEEK {
-            if cut(self.records.key())?.1 <= self.read.version {
+            if split_write_key(self.records.key())?.1 <= self.read.version {
                 let write = view(&*self.records)?;
                 match write.kind {
                     WriteKind::Put => {
@@ -260,7 +261,7 @@ impl Cursor<'_> {
             self.value = match long {
                 _ if self.options.key_only => Value::InRecord(0),
                 None => Value::Copied,
-                Some(start_ts) => self.load(start_ts)?,
+                Some(start_ts) => self.load_long_value(start_ts)?,
             };
             return Ok(Some(true));
         }
@@ -269,7 +270,7 @@ impl Cursor<'_> {
 
     /// Reads the next key on the slow path, and moves the iterators past it. Returns whether the
     /// key exists and, if so, makes it the current pair.
-    fn look(&mut self, next: Next) -> Result<bool> {
+    fn read_slow(&mut self, next: Next) -> Result<bool> {
         let (has_lock, has_records) = (next != Next::Records, next != Next::Lock);
         let (key, lock) = match self.locks.as_mut().filter(|_| has_lock) {
             Some(locks) => {
@@ -277,13 +278,13 @@ impl Cursor<'_> {
                 let lock = take_lock(&mut **locks, &key, self.options.reverse)?;
                 (key, Some(lock))
             }
-            None => (user_key(Cf::Write, cut(self.records.key())?.0)?, None),
+            None => (user_key(Cf::Write, split_write_key(self.records.key())?.0)?, None),
         };
         replace(&mut self.encoded, key.encoded());
         let value = self.value_of(&key, lock, has_records);
         match (has_records, self.options.reverse) {
             (false, _) => {}
-            (true, false) => self.pass_versions()?,
+            (true, false) => self.skip_versions()?,
             // All versions of the key sort after the unversioned key, so this seek lands on the
             // previous key.
             (true, true) => drop(self.records.seek_for_prev(&self.encoded)?),
@@ -302,14 +303,14 @@ impl Cursor<'_> {
         has_records: bool,
     ) -> Result<Option<Bytes>> {
         let (short, start_ts) = if let Some(lock) = lock
-            && matches!(self.read.judge(key, &lock)?, LockVerdict::ReadThrough)
+            && matches!(self.read.check_lock(key, &lock)?, LockVerdict::ReadThrough)
         {
             match lock.write_kind() {
                 Some(WriteKind::Put) => (lock.short_value, lock.start_ts),
                 _ => return Ok(None),
             }
         } else if has_records
-            && let Some(write) = self.change(key)?
+            && let Some(write) = self.visible_change(key)?
             && write.kind == WriteKind::Put
         {
             (write.short_value, write.start_ts)
@@ -325,7 +326,7 @@ impl Cursor<'_> {
 
     /// Returns the put or delete of `key` that is visible to the read. The `records` iterator must
     /// be on a version of `key`.
-    fn change(&mut self, key: &Key) -> Result<Option<Write>> {
+    fn visible_change(&mut self, key: &Key) -> Result<Option<Write>> {
         if self.read.checks_for_newer() {
             let mut found = self.records.seek(&key.at(TimeStamp::MAX))?;
             while let Some((commit_ts, write)) = self.record_of(key, found)?
@@ -353,16 +354,16 @@ impl Cursor<'_> {
 
     /// Moves the `records` iterator to the newest version of `key` at or below the read timestamp.
     fn find_version(&mut self, key: &Key) -> Result<bool> {
-        let wanted = key.at(self.read.version);
+        let target = key.at(self.read.version);
         if !self.options.reverse {
             for _ in 0..STEPS_BEFORE_SEEK {
-                if !self.records.valid() || self.records.key() >= &wanted[..] {
+                if !self.records.valid() || self.records.key() >= &target[..] {
                     return Ok(self.records.valid());
                 }
                 self.records.next()?;
             }
         }
-        Ok(self.records.seek(&wanted)?)
+        Ok(self.records.seek(&target)?)
     }
 
     /// Returns the write record under the iterator if it belongs to `key`.
@@ -374,8 +375,8 @@ impl Cursor<'_> {
     }
 
     /// Moves the `records` iterator forward past all versions of the key that was visited last.
-    fn pass_versions(&mut self) -> Result<()> {
-        pass_versions(&mut *self.records, &self.encoded)
+    fn skip_versions(&mut self) -> Result<()> {
+        skip_versions(&mut *self.records, &self.encoded)
     }
 
     /// Returns true if the `records` iterator is on a version of the key that was visited last. A
@@ -395,17 +396,20 @@ impl Cursor<'_> {
     /// Loads the long value that transaction `start_ts` wrote to the current key. The first long
     /// value uses a point lookup. Later ones use an iterator, because values are sorted by key and
     /// the next one is usually one step away.
-    fn load(&mut self, start_ts: TimeStamp) -> Result<Value> {
+    fn load_long_value(&mut self, start_ts: TimeStamp) -> Result<Value> {
         replace(&mut self.stored, &self.encoded);
         self.stored.extend_from_slice(&layout::version(start_ts).to_be_bytes());
         let found = match (&mut self.values, mem::replace(&mut self.has_long, true)) {
-            (None, false) => self.snapshot.get(Family::Default, &self.stored)?.map(Value::Shared),
+            (None, false) => {
+                self.snapshot.get(ColumnFamily::Default, &self.stored)?.map(Value::Shared)
+            }
             (values, _) => {
                 let values = match values {
                     Some(values) => values,
-                    none => none.insert(self.snapshot.iter(Family::Default, &self.range)?),
+                    none => none.insert(self.snapshot.iter(ColumnFamily::Default, &self.range)?),
                 };
-                find(&mut **values, &self.stored, self.options.reverse)?.then_some(Value::Beside)
+                find(&mut **values, &self.stored, self.options.reverse)?
+                    .then_some(Value::InDefaultCf)
             }
         };
         found.ok_or_else(|| value_missing(&Bytes::copy_from_slice(&self.key), start_ts))
@@ -420,9 +424,9 @@ impl fmt::Debug for Cursor<'_> {
 
 /// Returns an iterator positioned on the first entry of the encoded range `stored`, or on the last
 /// entry if `reverse` is set.
-pub(crate) fn first(
+pub(crate) fn open_iter(
     snapshot: &dyn Snapshot,
-    family: Family,
+    family: ColumnFamily,
     stored: &KeyRange,
     reverse: bool,
 ) -> Result<Box<dyn Iter>> {
@@ -454,7 +458,7 @@ pub(crate) fn is_at(records: &dyn Iter, key: &[u8]) -> bool {
 }
 
 /// Moves the iterator forward past all versions of the encoded key `key`.
-pub(crate) fn pass_versions(records: &mut dyn Iter, key: &[u8]) -> Result<()> {
+pub(crate) fn skip_versions(records: &mut dyn Iter, key: &[u8]) -> Result<()> {
     for _ in 0..STEPS_BEFORE_SEEK {
         if !is_at(records, key) {
             return Ok(());
@@ -466,7 +470,7 @@ pub(crate) fn pass_versions(records: &mut dyn Iter, key: &[u8]) -> Result<()> {
 }
 
 /// Splits the key of a write record into the encoded user key and the commit timestamp.
-pub(crate) fn cut(stored: &[u8]) -> Result<(&[u8], TimeStamp)> {
+pub(crate) fn split_write_key(stored: &[u8]) -> Result<(&[u8], TimeStamp)> {
     layout::split_version(stored)
         .ok_or_else(|| corrupt(stored, DecodeError::Invalid("timestamp suffix of key")))
 }
@@ -501,6 +505,6 @@ fn find(iter: &mut dyn Iter, key: &[u8], reverse: bool) -> Result<bool> {
             Ordering::Greater => break,
         };
     }
-    let is_there = if reverse { iter.seek_for_prev(key)? } else { iter.seek(key)? };
-    Ok(is_there && iter.key() == key)
+    let valid = if reverse { iter.seek_for_prev(key)? } else { iter.seek(key)? };
+    Ok(valid && iter.key() == key)
 }

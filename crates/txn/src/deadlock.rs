@@ -12,10 +12,10 @@ use crate::{KeyError, WaitFor};
 
 /// The lifetime of an edge in milliseconds. It is longer than any lock wait lasts before the
 /// request is retried.
-const EDGE_LASTS: u64 = 10_000;
+const EDGE_TTL_MS: u64 = 10_000;
 
 /// The interval between sweeps for expired edges, in milliseconds.
-const SWEEP_EVERY: u64 = 1_000;
+const SWEEP_INTERVAL_MS: u64 = 1_000;
 
 /// The maximum number of edges. Further edges are dropped, so a deadlock that involves them is
 /// broken only by a lock wait timeout.
@@ -28,7 +28,7 @@ pub struct Deadlocks {
     waits: BTreeMap<TimeStamp, BTreeMap<TimeStamp, BTreeMap<Bytes, Wait>>>,
     edges: usize,
     /// The time of the last sweep for expired edges, in milliseconds.
-    swept: u64,
+    last_sweep: u64,
 }
 
 /// The attributes of one edge.
@@ -41,7 +41,7 @@ struct Wait {
 
 /// A wait-for cycle that a new edge would have closed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Circle {
+pub struct Cycle {
     /// The edges of the cycle, starting at the transaction that the new edge waits for. The new
     /// edge comes last.
     pub chain: Vec<WaitFor>,
@@ -50,7 +50,7 @@ pub struct Circle {
     pub key: Bytes,
 }
 
-impl Circle {
+impl Cycle {
     /// Converts the cycle into the deadlock error for the transaction that tried to add `edge`.
     pub fn into_error(self, edge: &WaitFor) -> KeyError {
         KeyError::Deadlock {
@@ -70,16 +70,16 @@ impl Deadlocks {
 
     /// Adds `edge` at time `now`, in milliseconds. If the edge would close a cycle, returns the
     /// cycle and does not add the edge.
-    pub fn wait(&mut self, edge: WaitFor, now: u64) -> Option<Circle> {
-        if self.swept + SWEEP_EVERY <= now {
-            self.swept = now;
-            self.forget_older(now.saturating_sub(EDGE_LASTS));
+    pub fn wait(&mut self, edge: WaitFor, now: u64) -> Option<Cycle> {
+        if self.last_sweep + SWEEP_INTERVAL_MS <= now {
+            self.last_sweep = now;
+            self.remove_expired(now.saturating_sub(EDGE_TTL_MS));
         }
-        let since = now.saturating_sub(EDGE_LASTS);
+        let since = now.saturating_sub(EDGE_TTL_MS);
         if let Some(mut chain) = self.path(edge.wait_for_ts, edge.start_ts, since) {
             let key = chain.last().map(|last| last.key.clone()).unwrap_or_default();
             chain.push(edge);
-            return Some(Circle { chain, key });
+            return Some(Cycle { chain, key });
         }
         if self.edges < EDGES_MAX {
             let keys = self.waits.entry(edge.start_ts).or_default();
@@ -91,7 +91,7 @@ impl Deadlocks {
     }
 
     /// Removes an edge whose wait has ended.
-    pub fn forget(&mut self, edge: &WaitFor) {
+    pub fn remove_edge(&mut self, edge: &WaitFor) {
         let Some(waits) = self.waits.get_mut(&edge.start_ts) else { return };
         let Some(keys) = waits.get_mut(&edge.wait_for_ts) else { return };
         self.edges -= usize::from(keys.remove(&edge.key).is_some());
@@ -104,7 +104,7 @@ impl Deadlocks {
     }
 
     /// Removes all outgoing edges of transaction `start_ts`.
-    pub fn forget_txn(&mut self, start_ts: TimeStamp) {
+    pub fn remove_txn(&mut self, start_ts: TimeStamp) {
         let waits = self.waits.remove(&start_ts).unwrap_or_default();
         self.edges -= waits.values().map(BTreeMap::len).sum::<usize>();
     }
@@ -133,9 +133,9 @@ impl Deadlocks {
         }
         // Maps each visited transaction to the edge through which the search reached it.
         let mut reached: BTreeMap<TimeStamp, WaitFor> = BTreeMap::new();
-        let mut left = vec![from];
+        let mut stack = vec![from];
         let mut seen = BTreeSet::from([from]);
-        while let Some(txn) = left.pop() {
+        while let Some(txn) = stack.pop() {
             for (next, keys) in self.waits.get(&txn).into_iter().flatten() {
                 let Some((key, wait)) = keys.iter().find(|(_, wait)| since <= wait.since) else {
                     continue;
@@ -148,13 +148,13 @@ impl Deadlocks {
                 if *next == to {
                     return Some(walk_back(&reached, to));
                 }
-                left.push(*next);
+                stack.push(*next);
             }
         }
         None
     }
 
-    fn forget_older(&mut self, oldest: u64) {
+    fn remove_expired(&mut self, oldest: u64) {
         self.waits.retain(|_, waits| {
             waits.retain(|_, keys| {
                 let before = keys.len();
@@ -194,24 +194,24 @@ mod tests {
     }
 
     #[test]
-    fn the_edge_that_closes_a_circle_is_refused_with_the_whole_of_it() {
+    fn edge_closing_cycle_is_rejected_with_wait_chain() {
         let mut graph = Deadlocks::new();
         assert_eq!(graph.wait(edge(1, 2, "a"), 0), None);
         assert_eq!(graph.wait(edge(2, 3, "b"), 0), None);
         assert_eq!(graph.wait(edge(2, 4, "x"), 0), None);
-        let circle = graph.wait(edge(3, 1, "c"), 0).unwrap();
-        assert_eq!(circle.chain, [edge(1, 2, "a"), edge(2, 3, "b"), edge(3, 1, "c")]);
-        assert_eq!(circle.key, "b", "transaction 2 should be waiting for 3 on key b");
+        let cycle = graph.wait(edge(3, 1, "c"), 0).unwrap();
+        assert_eq!(cycle.chain, [edge(1, 2, "a"), edge(2, 3, "b"), edge(3, 1, "c")]);
+        assert_eq!(cycle.key, "b", "transaction 2 should be waiting for 3 on key b");
         assert_eq!(graph.edges().len(), 3, "the rejected edge must not be stored");
-        graph.forget(&edge(2, 3, "b"));
+        graph.remove_edge(&edge(2, 3, "b"));
         assert_eq!(graph.wait(edge(3, 1, "c"), 0), None);
     }
 
     /// The expected hashes are those that client-go computes for the letter `k` repeated `length`
     /// times.
     #[test]
-    fn a_key_has_the_number_that_clients_give_it() {
-        for (length, number) in [
+    fn key_hash_matches_client_go() {
+        for (length, hash) in [
             (0, 0x9ae1_6a3b_2f90_404f),
             (1, 0x6394_d20b_061d_f62d),
             (5, 0x6d23_c4b4_4f13_ee85),
@@ -221,38 +221,38 @@ mod tests {
             (64, 0x58ef_9183_7a2f_10c3),
             (100, 0xed39_789f_eae8_55ef),
         ] {
-            assert_eq!(key_hash(&vec![b'k'; length]), number, "{length} bytes");
+            assert_eq!(key_hash(&vec![b'k'; length]), hash, "{length} bytes");
         }
     }
 
     #[test]
-    fn an_edge_stays_until_the_last_key_is_forgotten() {
+    fn edge_remains_until_last_key_is_removed() {
         let mut graph = Deadlocks::new();
         graph.wait(edge(1, 2, "a"), 0);
         graph.wait(edge(1, 2, "b"), 0);
         graph.wait(edge(1, 2, "b"), 0);
-        graph.forget(&edge(1, 2, "a"));
-        graph.forget(&edge(1, 2, "never"));
+        graph.remove_edge(&edge(1, 2, "a"));
+        graph.remove_edge(&edge(1, 2, "never"));
         assert!(graph.wait(edge(2, 1, "c"), 0).is_some());
-        graph.forget_txn(TimeStamp(1));
+        graph.remove_txn(TimeStamp(1));
         assert_eq!(graph.wait(edge(2, 1, "c"), 0), None);
         assert_eq!(graph.edges(), [edge(2, 1, "c")]);
     }
 
     #[test]
-    fn what_nobody_takes_back_ends_by_itself() {
+    fn stale_edges_expire() {
         let mut graph = Deadlocks::new();
         graph.wait(edge(1, 2, "a"), 5);
-        assert!(graph.wait(edge(2, 1, "b"), 5 + EDGE_LASTS).is_some());
-        assert_eq!(graph.wait(edge(2, 1, "b"), 6 + EDGE_LASTS), None);
-        graph.wait(edge(3, 4, "c"), 5 + EDGE_LASTS + SWEEP_EVERY);
+        assert!(graph.wait(edge(2, 1, "b"), 5 + EDGE_TTL_MS).is_some());
+        assert_eq!(graph.wait(edge(2, 1, "b"), 6 + EDGE_TTL_MS), None);
+        graph.wait(edge(3, 4, "c"), 5 + EDGE_TTL_MS + SWEEP_INTERVAL_MS);
         assert_eq!(graph.edges(), [edge(2, 1, "b"), edge(3, 4, "c")]);
     }
 
     /// Adds random edges, and checks that an edge is rejected if and only if it would close a
     /// cycle.
     #[test]
-    fn the_graph_has_no_circle_and_refuses_nothing_else() {
+    fn rejects_exactly_the_edges_that_close_cycles() {
         let mut state = 0x9e37_79b9_u64;
         let mut below = |bound: u64| {
             state ^= state << 13;
@@ -260,16 +260,16 @@ mod tests {
             state ^= state << 17;
             state % bound
         };
-        let mut refused = 0;
+        let mut rejected = 0;
         for _ in 0..300 {
             let mut graph = Deadlocks::new();
             let mut reach = [[false; 8]; 8];
             for _ in 0..20 {
                 let (from, to) = (below(8) as usize, below(8) as usize);
-                let circle = graph.wait(edge(from as u64, to as u64, "k"), 0);
-                assert_eq!(circle.is_some(), from == to || reach[to][from]);
-                refused += u32::from(circle.is_some());
-                if circle.is_none() {
+                let cycle = graph.wait(edge(from as u64, to as u64, "k"), 0);
+                assert_eq!(cycle.is_some(), from == to || reach[to][from]);
+                rejected += u32::from(cycle.is_some());
+                if cycle.is_none() {
                     for a in 0..8 {
                         for b in 0..8 {
                             reach[a][b] |=
@@ -279,6 +279,6 @@ mod tests {
                 }
             }
         }
-        assert!(1000 < refused);
+        assert!(1000 < rejected);
     }
 }

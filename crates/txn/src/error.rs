@@ -129,7 +129,8 @@ pub enum KeyError {
     Locked(Box<LockInfo>),
     /// Another transaction wrote the key after this one took its snapshot. The client must retry.
     #[error(
-        "transaction {start_ts} conflicts with transaction {conflict_start_ts} on key {} (conflict_commit_ts {conflict_commit_ts}, reason {reason:?})",
+        "transaction {start_ts} conflicts with transaction {conflict_start_ts} on key {} \
+         (conflict_commit_ts {conflict_commit_ts}, reason {reason:?})",
         key::display(key)
     )]
     WriteConflict {
@@ -154,7 +155,10 @@ pub enum KeyError {
         key: Bytes,
     },
     /// Waiting for the lock would cause a deadlock.
-    #[error("deadlock detected while waiting for transaction {lock_ts} on key {}", key::display(lock_key))]
+    #[error(
+        "deadlock detected while waiting for transaction {lock_ts} on key {}",
+        key::display(lock_key)
+    )]
     Deadlock {
         /// The start timestamp of the transaction that holds the lock.
         lock_ts: TimeStamp,
@@ -247,7 +251,10 @@ pub enum KeyError {
     },
     /// The transaction is already committed, so it cannot be rolled back or lock the key again.
     /// Sent to clients as an `abort` error.
-    #[error("transaction {start_ts} was already committed at {commit_ts} on key {}", key::display(key))]
+    #[error(
+        "transaction {start_ts} was already committed at {commit_ts} on key {}",
+        key::display(key)
+    )]
     Committed {
         /// The transaction's start timestamp.
         start_ts: TimeStamp,
@@ -268,7 +275,8 @@ pub enum KeyError {
     /// GC may have removed versions that the request needs. Sent to clients as an `abort` error,
     /// using the wording that TiKV clients recognise.
     #[error(
-        "GC life time is shorter than transaction duration: {ts} is not above the GC safe point {safe_point}"
+        "GC life time is shorter than transaction duration: {ts} is not above the GC safe point \
+         {safe_point}"
     )]
     BelowSafePoint {
         /// The request's start timestamp or read timestamp.
@@ -278,7 +286,10 @@ pub enum KeyError {
     },
     /// The timestamp is higher than any that the TSO can have allocated. Sent to clients as an
     /// `abort` error.
-    #[error("timestamp {ts} is in the future: the TSO cannot have allocated a timestamp above {limit} yet")]
+    #[error(
+        "timestamp {ts} is in the future: the TSO cannot have allocated a timestamp above {limit} \
+         yet"
+    )]
     InTheFuture {
         /// The rejected timestamp.
         ts: TimeStamp,

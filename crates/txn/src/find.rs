@@ -1,6 +1,6 @@
 //! Lock scans, used by ScanLock and by commands that must first discover their keys.
 
-use engine::{Family, Snapshot};
+use engine::{ColumnFamily, Snapshot};
 use types::{Bytes, Cf, KeyRange};
 
 use crate::{
@@ -25,20 +25,20 @@ pub fn find_locks(
     filter: impl Fn(&Lock) -> bool,
     limit: usize,
 ) -> Result<LocksPage> {
-    let mut locks = snapshot.iter(Family::Lock, &stored_range(range))?;
+    let mut locks = snapshot.iter(ColumnFamily::Lock, &stored_range(range))?;
     let mut found = Vec::new();
-    let mut looked_at = 0;
-    let mut is_there = !range.is_empty() && locks.seek_to_first()?;
-    while is_there {
-        if found.len() == limit || looked_at == limit.saturating_mul(SKIPPED_MAX) {
+    let mut scanned = 0;
+    let mut valid = !range.is_empty() && locks.seek_to_first()?;
+    while valid {
+        if found.len() == limit || scanned == limit.saturating_mul(SKIPPED_MAX) {
             return Ok((found, Some(decode_key(Cf::Lock, locks.key())?)));
         }
         let lock = decode_lock(locks.key(), locks.value())?;
         if filter(&lock) {
             found.push((decode_key(Cf::Lock, locks.key())?, lock));
         }
-        looked_at += 1;
-        is_there = locks.next()?;
+        scanned += 1;
+        valid = locks.next()?;
     }
     Ok((found, None))
 }

@@ -14,7 +14,7 @@
 //! another replica has removed. TiKV needs its GC fence for this case, because its replicas collect
 //! garbage independently during compaction.
 
-use engine::{Family, Snapshot};
+use engine::{ColumnFamily, Snapshot};
 use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError, marks::mutant};
 
 use crate::{
@@ -47,7 +47,7 @@ pub(crate) fn collect(
     if limit <= changes.len() {
         return Ok(false);
     }
-    let mut iter = snapshot.iter(Family::Write, &key.versions())?;
+    let mut iter = snapshot.iter(ColumnFamily::Write, &key.versions())?;
     let mut found = iter.seek(&key.at(safe_point))?;
     let mut garbage = Garbage::default();
     let mut has_change = false;
@@ -89,14 +89,14 @@ pub fn find_garbage(
     range: &KeyRange,
     safe_point: TimeStamp,
     limit: usize,
-    looked_at_max: usize,
+    scan_limit: usize,
 ) -> Result<(Vec<Bytes>, Option<Bytes>)> {
-    let mut iter = snapshot.iter(Family::Write, &stored_range(range))?;
+    let mut iter = snapshot.iter(ColumnFamily::Write, &stored_range(range))?;
     let mut keys: Vec<Bytes> = Vec::new();
     let mut current: Option<Key> = None;
     let mut has_put = false;
-    let mut is_wanted = false;
-    let mut looked_at = 0;
+    let mut has_garbage = false;
+    let mut scanned = 0;
     let mut found = !range.is_empty() && iter.seek_to_first()?;
     while found {
         let (encoded, _) = split_version(iter.key()).ok_or_else(|| Error::Corrupt {
@@ -106,20 +106,20 @@ pub fn find_garbage(
         })?;
         if current.as_ref().is_none_or(|key| key.encoded() != encoded) {
             let key = user_key(Cf::Write, encoded)?;
-            if keys.len() == limit || looked_at_max <= looked_at {
+            if keys.len() == limit || scan_limit <= scanned {
                 return Ok((keys, Some(key.user().clone())));
             }
             current = Some(key);
-            (has_put, is_wanted) = (false, false);
+            (has_put, has_garbage) = (false, false);
         }
-        looked_at += 1;
+        scanned += 1;
         if let Some((commit_ts, write)) = current_record(iter.as_ref(), found)?
             && commit_ts <= safe_point
-            && !is_wanted
+            && !has_garbage
         {
-            is_wanted = has_put || write.kind != WriteKind::Put;
+            has_garbage = has_put || write.kind != WriteKind::Put;
             has_put = true;
-            if is_wanted && let Some(key) = &current {
+            if has_garbage && let Some(key) = &current {
                 keys.push(key.user().clone());
             }
         }

@@ -33,7 +33,10 @@ impl Latches {
     /// Returns true if all latches were acquired. Otherwise the command is queued, and a later
     /// [`release`](Latches::release) returns its ID when it holds them all.
     pub fn acquire(&mut self, id: u64, mut keys: Vec<Bytes>) -> bool {
-        debug_assert!(!self.commands.contains_key(&id), "command {id} already holds or awaits latches");
+        debug_assert!(
+            !self.commands.contains_key(&id),
+            "command {id} already holds or awaits latches"
+        );
         keys.sort_unstable();
         keys.dedup();
         let mut missing = 0;
@@ -90,11 +93,14 @@ mod tests {
     }
 
     #[test]
-    fn a_key_goes_to_those_who_want_it_in_their_order() {
+    fn latches_are_granted_in_fifo_order() {
         let mut latches = Latches::new();
         assert!(latches.acquire(1, keys(&["a", "b", "a"])));
         assert!(!latches.acquire(2, keys(&["b", "c"])));
-        assert!(!latches.acquire(3, keys(&["c"])), "command 3 must queue behind 2 on c, even though 2 is still blocked");
+        assert!(
+            !latches.acquire(3, keys(&["c"])),
+            "command 3 must queue behind 2 on c, even though 2 is still blocked"
+        );
         assert!(latches.acquire(4, keys(&["d"])));
         assert_eq!(latches.release(1), [2]);
         assert_eq!(latches.release(4), []);
@@ -104,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_up_waiting_makes_way() {
+    fn cancelled_waiter_unblocks_next_command() {
         let mut latches = Latches::new();
         assert!(latches.acquire(1, keys(&["a"])));
         assert!(!latches.acquire(2, keys(&["a", "b"])));
@@ -116,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_that_meet_on_two_keys_do_not_wait_in_a_circle() {
+    fn opposite_key_order_does_not_deadlock() {
         let mut latches = Latches::new();
         assert!(latches.acquire(1, keys(&["a", "b"])));
         assert!(!latches.acquire(2, keys(&["b", "a"])));

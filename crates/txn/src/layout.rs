@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_order_by_key_and_then_from_new_to_old() {
+    fn versions_sort_by_key_then_newest_first() {
         let (a, b) = (Key::new("a"), Key::new("a\0"));
         assert!(a.at(TimeStamp(2)) < a.at(TimeStamp(1)));
         assert!(a.at(TimeStamp(0)) < b.at(TimeStamp::MAX));
@@ -85,13 +85,13 @@ mod tests {
     }
 
     #[test]
-    fn a_version_has_its_golden_bytes() {
+    fn versioned_key_matches_golden_bytes() {
         let golden = [42, 0, 0, 0, 0, 0, 0, 0, 0xf8, 255, 255, 255, 255, 255, 255, 255, 255];
         assert_eq!(&Key::new(&[42][..]).at(TimeStamp(0))[..], golden);
     }
 
     #[test]
-    fn all_versions_of_a_key_and_no_other_lie_in_its_range() {
+    fn version_range_contains_only_its_own_key() {
         let range = Key::new("k").versions();
         for ts in [TimeStamp::ZERO, TimeStamp(5), TimeStamp::MAX] {
             assert!(range.contains(&Key::new("k").at(ts)));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_of_user_keys_holds_their_versions_and_not_those_of_its_end() {
+    fn stored_range_includes_versions_and_excludes_end_key() {
         let range = stored_range(&KeyRange::new("b", "d"));
         for (key, inside) in [("a", false), ("b", true), ("c", true), ("d", false)] {
             assert_eq!(range.contains(Key::new(key).encoded()), inside);

@@ -132,7 +132,7 @@ impl Lock {
         }
     }
 
-    /// Encodes the lock in its on-disk format (docs/formats.md).
+    /// Encodes the lock in its on-disk format (docs/internals/formats.md).
     pub fn encode(&self) -> Bytes {
         let mut flags = 0;
         if self.short_value.is_some() {
@@ -281,14 +281,14 @@ mod tests {
     }
 
     #[test]
-    fn a_record_comes_back() {
+    fn encoding_round_trips() {
         for lock in all() {
             assert_eq!(Lock::decode(&lock.encode()), Ok(lock));
         }
     }
 
     #[test]
-    fn who_changes_the_key_commits_after_its_start_and_not_before_its_minimum() {
+    fn not_committed_until_respects_start_and_min_commit_ts() {
         let until = |lock: &Lock| Lock::not_committed_until(&lock.encode()).unwrap();
         let [full, delete, lock, pessimistic] = &all()[..] else { panic!("expected four locks") };
         assert_eq!(until(full), Some(TimeStamp(4)));
@@ -298,11 +298,14 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_byte_too_many_is_refused() {
+    fn decode_rejects_truncated_input_and_trailing_bytes() {
         for lock in all() {
             let bytes = lock.encode();
             for cut in 0..bytes.len() {
-                assert!(Lock::decode(&bytes[..cut]).is_err(), "{lock:?} truncated to {cut} bytes should not decode");
+                assert!(
+                    Lock::decode(&bytes[..cut]).is_err(),
+                    "{lock:?} truncated to {cut} bytes should not decode"
+                );
             }
             assert!(Lock::decode(&[&bytes[..], &[0]].concat()).is_err());
         }
@@ -310,7 +313,7 @@ mod tests {
 
     #[test]
     #[rustfmt::skip]
-    fn a_record_has_its_golden_bytes() {
+    fn encoding_matches_golden_bytes() {
         assert_eq!(&full().encode()[..], [
             1, 1, 7,
             0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3,
@@ -324,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_and_unknown_flags_are_refused() {
+    fn decode_rejects_newer_version_and_unknown_flags() {
         let mut bytes = full().encode().to_vec();
         bytes[0] = 2;
         assert_eq!(Lock::decode(&bytes), Err(DecodeError::Newer { found: 2, known: 1 }));

@@ -16,7 +16,7 @@ pub struct LockWaits {
     /// The waiters for each user key, ordered by start timestamp.
     queues: BTreeMap<Bytes, BTreeSet<(TimeStamp, u64)>>,
     /// The key and start timestamp of each waiting request.
-    places: BTreeMap<u64, (Bytes, TimeStamp)>,
+    waiters: BTreeMap<u64, (Bytes, TimeStamp)>,
 }
 
 impl LockWaits {
@@ -27,14 +27,14 @@ impl LockWaits {
 
     /// Queues request `id` of transaction `start_ts` on the user key `key`.
     pub fn wait(&mut self, id: u64, key: Bytes, start_ts: TimeStamp) {
-        debug_assert!(!self.places.contains_key(&id), "request {id} is already waiting");
+        debug_assert!(!self.waiters.contains_key(&id), "request {id} is already waiting");
         self.queues.entry(key.clone()).or_default().insert((start_ts, id));
-        self.places.insert(id, (key, start_ts));
+        self.waiters.insert(id, (key, start_ts));
     }
 
     /// Removes request `id` from its queue. Returns true if it was waiting.
     pub fn leave(&mut self, id: u64) -> bool {
-        let Some((key, start_ts)) = self.places.remove(&id) else { return false };
+        let Some((key, start_ts)) = self.waiters.remove(&id) else { return false };
         if let Some(queue) = self.queues.get_mut(&key) {
             queue.remove(&(start_ts, id));
             if queue.is_empty() {
@@ -53,12 +53,12 @@ impl LockWaits {
 
     /// Returns the number of waiting requests.
     pub fn len(&self) -> usize {
-        self.places.len()
+        self.waiters.len()
     }
 
     /// Returns true if no request is waiting.
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.waiters.is_empty()
     }
 }
 
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_comes_first_and_one_at_a_time() {
+    fn wakes_one_waiter_at_a_time_oldest_first() {
         let mut waits = LockWaits::new();
         for (id, name, start_ts) in [(1, "a", 30), (2, "a", 10), (3, "b", 5), (4, "a", 20)] {
             waits.wait(id, key(name), TimeStamp(start_ts));

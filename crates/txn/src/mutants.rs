@@ -9,7 +9,10 @@
 
 /// The name of each mutant, and the failure that it causes.
 pub const MUTANTS: &[(&str, &str)] = &[
-    ("txn_chooses_below_reads", "an async commit gets a timestamp below an earlier read (T3, trap 4)"),
+    (
+        "txn_chooses_below_reads",
+        "an async commit gets a timestamp below an earlier read (T3, trap 4)",
+    ),
     ("txn_commits_before_its_minimum", "a transaction commits below its pushed min_commit_ts (T3)"),
     ("txn_commits_without_its_lock", "a commit succeeds for a rolled-back transaction (T6)"),
     ("txn_gc_takes_the_newest", "GC removes a version that is still visible (T8)"),
@@ -29,13 +32,19 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "txn_missing_secondary_is_free",
         "a secondary that was reported missing is prewritten later (T1, trap 1)",
     ),
-    ("txn_own_rollback_is_overlooked", "a prewrite succeeds after its transaction was rolled back (T1, trap 10)"),
+    (
+        "txn_own_rollback_is_overlooked",
+        "a prewrite succeeds after its transaction was rolled back (T1, trap 10)",
+    ),
     ("txn_passes_locks", "a read misses a write that commits below its timestamp (T5)"),
     (
         "txn_push_is_not_written",
         "a reader bypasses a lock whose min_commit_ts push was not persisted (trap 12)",
     ),
-    ("txn_resolved_over_locks", "a write commits below the timestamp of an earlier stale read (T3)"),
+    (
+        "txn_resolved_over_locks",
+        "a write commits below the timestamp of an earlier stale read (T3)",
+    ),
     ("txn_retry_commits_again", "a retried prewrite does not detect its own commit (T4, trap 8)"),
     ("txn_rollback_leaves_no_record", "a late prewrite succeeds (T1, trap 1)"),
     ("txn_writes_over_newer", "an update is lost (T5)"),

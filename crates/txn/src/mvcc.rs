@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use engine::{Family, Iter, Snapshot, past_versions};
+use engine::{ColumnFamily, Iter, Snapshot, past_versions};
 use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError};
 
 use crate::{
@@ -35,17 +35,17 @@ pub fn records_of(snapshot: &dyn Snapshot, key: &Bytes) -> Result<KeyRecords> {
     let key = Key::new(key.clone());
     let lock = Reader::new(snapshot).load_lock(&key)?;
     let mut writes = Vec::new();
-    let mut iter = snapshot.iter(Family::Write, &key.versions())?;
+    let mut iter = snapshot.iter(ColumnFamily::Write, &key.versions())?;
     let mut found = iter.seek_to_first()?;
     while let Some(record) = current_record(iter.as_ref(), found)? {
         writes.push(record);
         found = iter.next()?;
     }
     let mut values = Vec::new();
-    let mut iter = snapshot.iter(Family::Default, &key.versions())?;
+    let mut iter = snapshot.iter(ColumnFamily::Default, &key.versions())?;
     let mut found = iter.seek_to_first()?;
     while found {
-        let (_, start_ts) = cut(Cf::Default, iter.key())?;
+        let (_, start_ts) = split_versioned_key(Cf::Default, iter.key())?;
         values.push((start_ts, iter.value_bytes()));
         found = iter.next()?;
     }
@@ -61,39 +61,39 @@ pub fn find_txn(
     snapshot: &dyn Snapshot,
     range: &KeyRange,
     start_ts: TimeStamp,
-    looked_at_max: usize,
+    scan_limit: usize,
 ) -> Result<(Option<Bytes>, Option<Bytes>)> {
     if range.is_empty() {
         return Ok((None, None));
     }
     let stored = stored_range(range);
-    let (mut looked_at, mut stopped_at) = (0, None);
-    let mut locks = snapshot.iter(Family::Lock, &stored)?;
+    let (mut scanned, mut stopped_at) = (0, None);
+    let mut locks = snapshot.iter(ColumnFamily::Lock, &stored)?;
     let mut found = locks.seek_to_first()?;
     while found {
         let key = user_key(Cf::Lock, locks.key())?;
-        if looked_at_max <= looked_at {
+        if scan_limit <= scanned {
             stopped_at = Some(key.user().clone());
             break;
         }
         if decode_lock(locks.key(), locks.value())?.start_ts == start_ts {
             return Ok((Some(key.user().clone()), None));
         }
-        looked_at += 1;
+        scanned += 1;
         found = locks.next()?;
     }
     // Scan write records only up to where the lock scan stopped, so that one resume key covers both
     // column families.
-    let mut records = snapshot.iter(Family::Write, &stored)?;
+    let mut records = snapshot.iter(ColumnFamily::Write, &stored)?;
     let mut found = records.seek_to_first()?;
     let mut last: Option<Bytes> = None;
-    looked_at = 0;
+    scanned = 0;
     while found {
-        let encoded = cut(Cf::Write, records.key())?.0;
+        let encoded = split_versioned_key(Cf::Write, records.key())?.0;
         if last.as_ref().is_none_or(|last| last != encoded) {
             let key = user_key(Cf::Write, encoded)?;
             let is_beyond = stopped_at.as_ref().is_some_and(|stop| stop <= key.user());
-            if is_beyond || looked_at_max <= looked_at {
+            if is_beyond || scan_limit <= scanned {
                 return Ok((
                     None,
                     Some(stopped_at.filter(|_| is_beyond).unwrap_or(key.user().clone())),
@@ -107,7 +107,7 @@ pub fn find_txn(
             let key = last.map(|encoded| user_key(Cf::Write, &encoded)).transpose()?;
             return Ok((key.map(|key| key.user().clone()), None));
         }
-        looked_at += 1;
+        scanned += 1;
         found = records.next()?;
     }
     Ok((None, stopped_at))
@@ -129,7 +129,7 @@ pub fn find_keys(snapshot: &dyn Snapshot, range: &KeyRange, limit: usize) -> Res
         }
         // The first `limit` keys overall must be among the first `limit` keys of each column
         // family.
-        let mut iter = snapshot.iter(Family::from(cf), &stored_range(&range))?;
+        let mut iter = snapshot.iter(ColumnFamily::from(cf), &stored_range(&range))?;
         let mut found = iter.seek_to_first()?;
         for _ in 0..limit {
             if !found {
@@ -137,17 +137,19 @@ pub fn find_keys(snapshot: &dyn Snapshot, range: &KeyRange, limit: usize) -> Res
             }
             let encoded = match cf {
                 Cf::Lock => Bytes::copy_from_slice(iter.key()),
-                Cf::Default | Cf::Write => Bytes::copy_from_slice(cut(cf, iter.key())?.0),
+                Cf::Default | Cf::Write => {
+                    Bytes::copy_from_slice(split_versioned_key(cf, iter.key())?.0)
+                }
             };
             keys.insert(decode_key(cf, &encoded)?);
-            found = leave(iter.as_mut(), &encoded)?;
+            found = skip_key(iter.as_mut(), &encoded)?;
         }
     }
     Ok(keys.into_iter().take(limit).collect())
 }
 
 /// Moves the iterator past all entries of the encoded key.
-fn leave(iter: &mut dyn Iter, encoded: &[u8]) -> Result<bool> {
+fn skip_key(iter: &mut dyn Iter, encoded: &[u8]) -> Result<bool> {
     for _ in 0..STEPS_BEFORE_SEEK {
         if !iter.next()? || !iter.key().starts_with(encoded) {
             return Ok(iter.valid());
@@ -157,7 +159,7 @@ fn leave(iter: &mut dyn Iter, encoded: &[u8]) -> Result<bool> {
 }
 
 /// Splits a versioned key into the encoded key and the timestamp.
-fn cut(cf: Cf, stored: &[u8]) -> Result<(&[u8], TimeStamp)> {
+fn split_versioned_key(cf: Cf, stored: &[u8]) -> Result<(&[u8], TimeStamp)> {
     split_version(stored).ok_or_else(|| Error::Corrupt {
         cf,
         key: Bytes::copy_from_slice(stored),

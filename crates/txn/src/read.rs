@@ -73,7 +73,7 @@ impl<'a> Read<'a> {
 
     /// Converts this into a stale read, which skips lock checks. The caller must know that no
     /// transaction can still commit at or below the read timestamp.
-    pub fn of_the_past(self) -> Read<'a> {
+    pub fn into_stale_read(self) -> Read<'a> {
         match self.isolation {
             Isolation::Snapshot => Read { isolation: Isolation::ReadCommitted, ..self },
             Isolation::ReadCommitted | Isolation::ReadCommittedCheckTs => self,
@@ -82,7 +82,7 @@ impl<'a> Read<'a> {
 
     /// Decides how this read treats `lock` on `key`. Returns [`KeyError::Locked`] or a write
     /// conflict if the lock blocks the read.
-    pub(crate) fn judge(&self, key: &Key, lock: &Lock) -> Result<LockVerdict, KeyError> {
+    pub(crate) fn check_lock(&self, key: &Key, lock: &Lock) -> Result<LockVerdict, KeyError> {
         let changes_nothing = matches!(lock.kind, LockKind::Lock | LockKind::Pessimistic);
         if self.isolation == Isolation::ReadCommitted
             || mutant!("txn_passes_locks")
@@ -156,7 +156,7 @@ impl<'a> Read<'a> {
                 Err(crate::Error::Key(error)) => (error.size(), Err(error)),
                 Err(error) => return Err(error),
             };
-            snapshot.keep(key.len() + bytes)?;
+            snapshot.add_response_bytes(key.len() + bytes)?;
             found.push((key.clone(), got));
         }
         Ok(found)
@@ -165,7 +165,7 @@ impl<'a> Read<'a> {
     fn find_with(&self, reader: &mut Reader<'_>, key: &Key) -> Result<Option<(TimeStamp, Bytes)>> {
         if self.isolation != Isolation::ReadCommitted
             && let Some(lock) = reader.load_lock(key)?
-            && matches!(self.judge(key, &lock)?, LockVerdict::ReadThrough)
+            && matches!(self.check_lock(key, &lock)?, LockVerdict::ReadThrough)
         {
             let value = reader.value_of_lock(key, lock)?;
             return Ok(value.map(|value| (TimeStamp::ZERO, value)));

@@ -1,6 +1,6 @@
 //! Point lookups of a key's lock, write records and values.
 
-use engine::{Family, Iter, Snapshot};
+use engine::{ColumnFamily, Iter, Snapshot};
 use types::{Bytes, Cf, TimeStamp, codec::DecodeError};
 
 use crate::{
@@ -87,7 +87,7 @@ impl Records<'_> {
         }
         let cursor = match &mut self.cursor {
             Some(cursor) => cursor,
-            none => none.insert(self.snapshot.iter(Family::Write, &self.key.versions())?),
+            none => none.insert(self.snapshot.iter(ColumnFamily::Write, &self.key.versions())?),
         };
         let found = cursor.seek(&self.key.at(ts))?;
         current_record(cursor.as_ref(), found)
@@ -115,7 +115,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the lock on `key`, if any.
     pub fn load_lock(&self, key: &Key) -> Result<Option<Lock>> {
-        match self.snapshot.get(Family::Lock, key.encoded())? {
+        match self.snapshot.get(ColumnFamily::Lock, key.encoded())? {
             None => Ok(None),
             Some(bytes) => decode_lock(key.encoded(), &bytes).map(Some),
         }
@@ -249,7 +249,7 @@ pub(crate) fn load_value(
     if let Some(value) = short_value {
         return Ok(value);
     }
-    let value = snapshot.get(Family::Default, &key.at(start_ts))?;
+    let value = snapshot.get(ColumnFamily::Default, &key.at(start_ts))?;
     value.ok_or_else(|| value_missing(key.user(), start_ts))
 }
 

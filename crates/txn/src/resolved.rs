@@ -7,7 +7,7 @@
 //! ([`Concurrency::pending_locks`](crate::Concurrency::pending_locks)), then scan the locks in a
 //! snapshot.
 
-use engine::{Family, Snapshot};
+use engine::{ColumnFamily, Snapshot};
 use types::{Bytes, KeyRange, TimeStamp, codec::DecodeError, marks::mutant};
 
 use crate::{
@@ -30,22 +30,23 @@ pub fn held_back(
     if mutant!("txn_resolved_over_locks") {
         return Ok(held);
     }
-    let mut locks = snapshot.iter(Family::Lock, &KeyRange::all())?;
-    let mut is_there = locks.seek_to_first()?;
-    while is_there {
-        let (range, is_wanted) = region(locks.key()).unwrap_or_else(|| (alone(locks.key()), true));
-        if !is_wanted {
-            is_there = !range.end.is_empty() && locks.seek(&range.end)?;
+    let mut locks = snapshot.iter(ColumnFamily::Lock, &KeyRange::all())?;
+    let mut valid = locks.seek_to_first()?;
+    while valid {
+        let (range, should_scan) =
+            region(locks.key()).unwrap_or_else(|| (single_key_range(locks.key()), true));
+        if !should_scan {
+            valid = !range.end.is_empty() && locks.seek(&range.end)?;
             continue;
         }
         let mut until = ts;
-        while is_there && range.contains(locks.key()) {
+        while valid && range.contains(locks.key()) {
             let own = Lock::not_committed_until(locks.value()).map_err(|source| {
                 let key = Bytes::copy_from_slice(locks.key());
                 Error::Corrupt { cf: types::Cf::Lock, key, source }
             })?;
             until = until.min(own.unwrap_or(ts));
-            is_there = locks.next()?;
+            valid = locks.next()?;
         }
         if until < ts {
             held.push((range, until));
@@ -55,7 +56,7 @@ pub fn held_back(
 }
 
 /// Returns the range that contains only the encoded key `key`.
-pub fn alone(key: &[u8]) -> KeyRange {
+pub fn single_key_range(key: &[u8]) -> KeyRange {
     KeyRange { start: Bytes::copy_from_slice(key), end: [key, b"\0"].concat().into() }
 }
 

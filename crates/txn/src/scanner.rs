@@ -1,11 +1,11 @@
 //! Range scans that collect their results into a list. Locks and conflicts appear in the list as
 //! per-key errors.
 
-use engine::{Family, Snapshot};
+use engine::{ColumnFamily, Snapshot};
 use types::{Bytes, Cf, KeyRange};
 
 use crate::{
-    cursor::{Cursor, CursorOptions, first},
+    cursor::{Cursor, CursorOptions, open_iter},
     error::{Error, KeyError, Result},
     layout,
     read::{KvPair, Read},
@@ -46,15 +46,16 @@ impl Read<'_> {
             return Ok(Vec::new());
         }
         let mut items = Items { snapshot, options, found: Vec::new(), pairs: 0, kept_before: 0 };
-        let how = CursorOptions { reverse: options.reverse, key_only: options.key_only };
+        let cursor_options = CursorOptions { reverse: options.reverse, key_only: options.key_only };
         let mut rest = range.clone();
-        if options.limit <= LOOKED_AHEAD && options.sample_step <= 1 && !self.checks_for_newer() {
-            items.fill(self.cursor_past_locks(snapshot, range, how)?)?;
+        if options.limit <= SMALL_SCAN_LIMIT && options.sample_step <= 1 && !self.checks_for_newer()
+        {
+            items.fill(self.cursor_ignoring_locks(snapshot, range, cursor_options)?)?;
             let Some(lock) = items.first_lock(range)? else { return Ok(items.found) };
-            items.forget_from(&lock);
-            if !options.reverse { rest.start = lock } else { rest.end = behind(&lock) }
+            items.discard_from(&lock);
+            if !options.reverse { rest.start = lock } else { rest.end = successor(&lock) }
         }
-        items.fill(self.cursor(snapshot, &rest, how)?)?;
+        items.fill(self.cursor(snapshot, &rest, cursor_options)?)?;
         Ok(items.found)
     }
 }
@@ -62,7 +63,7 @@ impl Read<'_> {
 /// Scans with a limit up to this size read the pairs first, and then check for locks only in the
 /// range they covered. Otherwise the lock iterator might skip tombstones all the way to the end of
 /// the region while it searches for the first live lock.
-const LOOKED_AHEAD: usize = 256;
+const SMALL_SCAN_LIMIT: usize = 256;
 
 /// Accumulates the results of a scan.
 struct Items<'a> {
@@ -102,36 +103,36 @@ impl Items<'_> {
     fn keep(&mut self, bytes: usize) -> Result<()> {
         let known = bytes.min(self.kept_before);
         self.kept_before -= known;
-        Ok(self.snapshot.keep(bytes - known)?)
+        Ok(self.snapshot.add_response_bytes(bytes - known)?)
     }
 
     /// Returns the first locked key, in scan order, within the part of `range` that has been
     /// scanned.
     fn first_lock(&self, range: &KeyRange) -> Result<Option<Bytes>> {
-        let mut passed = range.clone();
+        let mut scanned = range.clone();
         let is_full = self.found.len() == self.options.limit;
         if let (Some(Ok(last)), true) = (self.found.last(), is_full) {
             if !self.options.reverse {
-                passed.end = behind(&last.key)
+                scanned.end = successor(&last.key)
             } else {
-                passed.start = last.key.clone()
+                scanned.start = last.key.clone()
             }
         }
-        let stored = layout::stored_range(&passed);
-        let locks = first(self.snapshot, Family::Lock, &stored, self.options.reverse)?;
+        let stored = layout::stored_range(&scanned);
+        let locks = open_iter(self.snapshot, ColumnFamily::Lock, &stored, self.options.reverse)?;
         let key = locks.valid().then(|| user_key(Cf::Lock, locks.key()));
         Ok(key.transpose()?.map(|key| key.user().clone()))
     }
 
     /// Discards the pairs at and after `key`, in scan order.
-    fn forget_from(&mut self, key: &Bytes) {
+    fn discard_from(&mut self, key: &Bytes) {
         let is_before = |item: &Result<KvPair, KeyError>| match (item, self.options.reverse) {
             (Ok(pair), false) => pair.key < key,
             (Ok(pair), true) => pair.key > key,
             (Err(_), _) => true,
         };
-        let forgotten = self.found.split_off(self.found.partition_point(is_before));
-        self.kept_before = forgotten.iter().flatten().map(size).sum();
+        let discarded = self.found.split_off(self.found.partition_point(is_before));
+        self.kept_before = discarded.iter().flatten().map(size).sum();
     }
 }
 
@@ -140,6 +141,6 @@ fn size(pair: &KvPair) -> usize {
 }
 
 /// Returns the smallest key that sorts after `key`.
-fn behind(key: &Bytes) -> Bytes {
+fn successor(key: &Bytes) -> Bytes {
     [&key[..], b"\0"].concat().into()
 }

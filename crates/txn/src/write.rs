@@ -75,7 +75,7 @@ impl Write {
         Write { is_protected, ..Write::new(WriteKind::Rollback, start_ts) }
     }
 
-    /// Encodes the record in its on-disk format (docs/formats.md).
+    /// Encodes the record in its on-disk format (docs/internals/formats.md).
     pub fn encode(&self) -> Bytes {
         let mut flags = 0;
         if self.short_value.is_some() {
@@ -126,7 +126,7 @@ impl<V> Write<V> {
 
     /// Returns true if this is a rollback record, or a commit record that carries an overlapped
     /// rollback.
-    pub fn tells_rollback(&self) -> bool {
+    pub fn has_rollback(&self) -> bool {
         self.kind == WriteKind::Rollback || self.has_overlapped_rollback
     }
 }
@@ -215,25 +215,28 @@ mod tests {
     }
 
     #[test]
-    fn a_record_comes_back() {
+    fn encoding_round_trips() {
         for write in all() {
             assert_eq!(Write::decode(&write.encode()), Ok(write));
         }
     }
 
     #[test]
-    fn every_cut_and_every_byte_too_many_is_refused() {
+    fn decode_rejects_truncated_input_and_trailing_bytes() {
         for write in all() {
             let bytes = write.encode();
             for cut in 0..bytes.len() {
-                assert!(Write::decode(&bytes[..cut]).is_err(), "{write:?} truncated to {cut} bytes should not decode");
+                assert!(
+                    Write::decode(&bytes[..cut]).is_err(),
+                    "{write:?} truncated to {cut} bytes should not decode"
+                );
             }
             assert!(Write::decode(&[&bytes[..], &[0]].concat()).is_err());
         }
     }
 
     #[test]
-    fn a_record_has_its_golden_bytes() {
+    fn encoding_matches_golden_bytes() {
         let write = Write {
             short_value: Some("v".into()),
             has_overlapped_rollback: true,
@@ -253,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_and_unknown_flags_are_refused() {
+    fn decode_rejects_newer_version_and_unknown_flags() {
         let mut bytes = Write::new(WriteKind::Put, TimeStamp(1)).encode().to_vec();
         bytes[0] = 2;
         assert_eq!(Write::decode(&bytes), Err(DecodeError::Newer { found: 2, known: 1 }));

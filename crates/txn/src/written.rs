@@ -3,11 +3,11 @@
 //! Only keys are listed. The caller fetches their values with a read at the later timestamp, which
 //! checks locks.
 
-use engine::{Family, Iter, Snapshot};
+use engine::{ColumnFamily, Iter, Snapshot};
 use types::{Bytes, Cf, KeyRange, TimeStamp};
 
 use crate::{
-    cursor::{cut, is_at, pass_versions, replace, view},
+    cursor::{is_at, replace, skip_versions, split_write_key, view},
     error::Result,
     layout,
     lock::LockKind,
@@ -42,8 +42,8 @@ pub fn written(
 ) -> Result<Written> {
     let mut found = Written::default();
     let stored = layout::stored_range(range);
-    let mut locks = snapshot.scan(Family::Lock, &stored)?;
-    let mut records = snapshot.scan(Family::Write, &stored)?;
+    let mut locks = snapshot.scan(ColumnFamily::Lock, &stored)?;
+    let mut records = snapshot.scan(ColumnFamily::Write, &stored)?;
     if range.is_empty() {
         return Ok(found);
     }
@@ -52,10 +52,10 @@ pub fn written(
     let mut key = Vec::new();
     while locks.valid() || records.valid() {
         let is_lock_next =
-            locks.valid() && (!records.valid() || locks.key() <= cut(records.key())?.0);
+            locks.valid() && (!records.valid() || locks.key() <= split_write_key(records.key())?.0);
         match is_lock_next {
             true => replace(&mut key, locks.key()),
-            false => replace(&mut key, cut(records.key())?.0),
+            false => replace(&mut key, split_write_key(records.key())?.0),
         }
         let mut is_written = false;
         if is_lock_next {
@@ -65,17 +65,17 @@ pub fn written(
             locks.next()?;
         }
         let mut exists = false;
-        if let Some((commit_ts, kind)) = change(&mut *records, &key, until)? {
+        if let Some((commit_ts, kind)) = latest_change(&mut *records, &key, until)? {
             is_written |= since < commit_ts;
             exists = kind == WriteKind::Put;
         }
-        pass_versions(&mut *records, &key)?;
+        skip_versions(&mut *records, &key)?;
         if !is_written {
             found.others += u64::from(exists);
             continue;
         }
         let key = decode_key(Cf::Write, &key)?;
-        snapshot.keep(key.len())?;
+        snapshot.add_response_bytes(key.len())?;
         let next: Bytes = [&key[..], &[0]].concat().into();
         found.keys.push(key);
         if found.keys.len() == limit {
@@ -88,13 +88,13 @@ pub fn written(
 
 /// Returns the newest put or delete of `key` at or below `until`. The iterator must be on the key's
 /// newest record, if it has any.
-fn change(
+fn latest_change(
     records: &mut dyn Iter,
     key: &[u8],
     until: TimeStamp,
 ) -> Result<Option<(TimeStamp, WriteKind)>> {
     while is_at(records, key) {
-        let (_, commit_ts) = cut(records.key())?;
+        let (_, commit_ts) = split_write_key(records.key())?;
         let write = view(records)?;
         if commit_ts <= until && write.is_change() {
             return Ok(Some((commit_ts, write.kind)));

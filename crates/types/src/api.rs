@@ -42,7 +42,7 @@ impl ApiMode {
         [ApiMode::V1, ApiMode::V1Ttl, ApiMode::V2].into_iter().find(|mode| mode.to_byte() == byte)
     }
 
-    /// Returns true if raw values have an expiry trailer on disk (docs/formats.md).
+    /// Returns true if raw values have an expiry trailer on disk (docs/internals/formats.md).
     pub fn has_ttl(self) -> bool {
         self != ApiMode::V1
     }

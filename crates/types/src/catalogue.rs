@@ -47,92 +47,113 @@ macro_rules! catalogue {
 catalogue! {
     AddressInUse = "TK1004" {
         title: "listen address is already in use",
-        cause: "Another process is listening on the address, often an earlier instance of the same cluster.",
-        remedy: "choose another port (port 0 picks a free one), or run `tinykv status` to check whether your cluster is already running",
+        cause: "Another process is listening on the address, often an earlier instance of the \
+                same cluster.",
+        remedy: "choose another port (port 0 picks a free one), or run `tinykv status` to check \
+                 whether your cluster is already running",
         retryable: false, alias: ""
     }
     LowFileLimit = "TK1010" {
         title: "open-file limit is too low",
-        cause: "The process's hard limit on open files is lower than a store with a large data set needs.",
-        remedy: "raise the limit with `ulimit -n`, or with LimitNOFILE in the systemd unit; for a small data set, a warning can be ignored",
+        cause: "The process's hard limit on open files is lower than a store with a large data \
+                set needs.",
+        remedy: "raise the limit with `ulimit -n`, or with LimitNOFILE in the systemd unit; for a \
+                 small data set, a warning can be ignored",
         retryable: false, alias: ""
     }
     UnknownSetting = "TK1021" {
         title: "unknown setting",
-        cause: "The configuration file, an environment variable or a flag names a setting that this version of tinykv does not have.",
+        cause: "The configuration file, an environment variable or a flag names a setting that \
+                this version of tinykv does not have.",
         remedy: "run `tinykv config sample` to list all settings",
         retryable: false, alias: ""
     }
     InvalidSetting = "TK1022" {
         title: "invalid setting value",
-        cause: "The value of a setting cannot be parsed, is out of range, or conflicts with another setting.",
+        cause: "The value of a setting cannot be parsed, is out of range, or conflicts with \
+                another setting.",
         remedy: "run `tinykv config sample` to see the description and default of each setting",
         retryable: false, alias: ""
     }
     NotAvailableYet = "TK1023" {
         title: "unsupported option",
-        cause: "The option requests a feature that this version of tinykv does not implement, and ignoring it would be unsafe.",
+        cause: "The option requests a feature that this version of tinykv does not implement, and \
+                ignoring it would be unsafe.",
         remedy: "remove the option",
         retryable: false, alias: ""
     }
     IgnoredSetting = "TK1024" {
         title: "setting has no effect",
         cause: "The setting or its value is valid in TiKV or PD, but tinykv ignores it.",
-        remedy: "remove the setting or ignore this warning; `tinykv config sample` lists the supported settings",
+        remedy: "remove the setting or ignore this warning; `tinykv config sample` lists the \
+                 supported settings",
         retryable: false, alias: ""
     }
     UnsyncedWrites = "TK1025" {
         title: "writes are acknowledged without fsync",
-        cause: "storage.sync is \"os\", so writes are acknowledged before they reach the disk. A power failure or kernel crash can lose the most recent writes.",
+        cause: "storage.sync is \"os\", so writes are acknowledged before they reach the disk. A \
+                power failure or kernel crash can lose the most recent writes.",
         remedy: "set storage.sync = \"always\" for data that you cannot afford to lose",
         retryable: false, alias: ""
     }
     PlainText = "TK1030" {
         title: "server accepts plaintext connections from the network",
-        cause: "The server listens on a non-loopback address and accepts connections that are neither encrypted nor authenticated.",
+        cause: "The server listens on a non-loopback address and accepts connections that are \
+                neither encrypted nor authenticated.",
         remedy: "configure TLS certificates (see `tinykv cert --help`), or listen on 127.0.0.1",
         retryable: false, alias: ""
     }
     AdvertisedWildcard = "TK1031" {
         title: "advertised address is a wildcard",
-        cause: "The addresses 0.0.0.0 and :: make a server listen on all interfaces, but other machines cannot connect to them.",
-        remedy: "set server.advertise-addr or scheduler.advertise-addr to an address that clients can reach",
+        cause: "The addresses 0.0.0.0 and :: make a server listen on all interfaces, but other \
+                machines cannot connect to them.",
+        remedy: "set server.advertise-addr or scheduler.advertise-addr to an address that clients \
+                 can reach",
         retryable: false, alias: ""
     }
     InvalidCertificate = "TK1032" {
         title: "cannot load TLS certificates",
-        cause: "A certificate or key file is missing or is not valid PEM, or the CA, the certificate and the private key do not match.",
-        remedy: "create a certificate and key with `tinykv cert issue`, and set security.ca-path, cert-path and key-path to the files",
+        cause: "A certificate or key file is missing or is not valid PEM, or the CA, the \
+                certificate and the private key do not match.",
+        remedy: "create a certificate and key with `tinykv cert issue`, and set security.ca-path, \
+                 cert-path and key-path to the files",
         retryable: false, alias: ""
     }
     DataDirLocked = "TK1040" {
         title: "data directory is in use",
-        cause: "Another process holds the lock on the data directory. Only one process can open it at a time.",
+        cause: "Another process holds the lock on the data directory. Only one process can open \
+                it at a time.",
         remedy: "stop the other process, or choose another directory with --data",
         retryable: false, alias: ""
     }
     DataDirMismatch = "TK1041" {
         title: "data directory does not match the configuration",
         cause: "The data directory was created with a different engine, API mode, cluster or role.",
-        remedy: "start with the settings named in the error message, or use an empty directory; to change the API mode, restore a backup into a new cluster",
+        remedy: "start with the settings named in the error message, or use an empty directory; \
+                 to change the API mode, restore a backup into a new cluster",
         retryable: false, alias: ""
     }
     NewerFormat = "TK1050" {
         title: "data requires a newer version of tinykv",
-        cause: "The data directory, the backup or the cluster's feature level uses a format that is newer than this binary supports.",
+        cause: "The data directory, the backup or the cluster's feature level uses a format that \
+                is newer than this binary supports.",
         remedy: "run a newer version of tinykv",
         retryable: false, alias: ""
     }
     SchedulerUnreachable = "TK2001" {
         title: "scheduler is unreachable",
-        cause: "Every scheduler address refused the connection, timed out, or is not served by a scheduler.",
-        remedy: "check the address (-e HOST:PORT), and run `tinykv status` to see whether the cluster is up",
+        cause: "Every scheduler address refused the connection, timed out, or is not served by a \
+                scheduler.",
+        remedy: "check the address (-e HOST:PORT), and run `tinykv status` to see whether the \
+                 cluster is up",
         retryable: true, alias: ""
     }
     StoreUnreachable = "TK2002" {
         title: "store is unreachable",
-        cause: "The store did not respond in time at the address that it registered with the scheduler.",
-        remedy: "check that the store is running and that its advertised address is reachable from this machine",
+        cause: "The store did not respond in time at the address that it registered with the \
+                scheduler.",
+        remedy: "check that the store is running and that its advertised address is reachable \
+                 from this machine",
         retryable: true, alias: ""
     }
     Timeout = "TK2003" {
@@ -143,104 +164,140 @@ catalogue! {
     }
     SchedulerFollows = "TK2004" {
         title: "scheduler member is not the leader",
-        cause: "Another scheduler member is the leader, or an election is in progress. An election normally finishes within two seconds.",
-        remedy: "give clients the addresses of all scheduler members, so that they find the leader automatically",
+        cause: "Another scheduler member is the leader, or an election is in progress. An \
+                election normally finishes within two seconds.",
+        remedy: "give clients the addresses of all scheduler members, so that they find the \
+                 leader automatically",
         retryable: true, alias: ""
     }
     TlsMismatch = "TK2011" {
         title: "only one side of the connection uses TLS",
-        cause: "One side of the connection uses TLS and the other uses plaintext. Once certificates are configured, plaintext is disabled unless security.accept-plain is set.",
-        remedy: "pass the cluster's certificates with --ca, --cert and --key, or set security.ca-path, cert-path and key-path; omit them if the cluster does not use TLS",
+        cause: "One side of the connection uses TLS and the other uses plaintext. Once \
+                certificates are configured, plaintext is disabled unless security.accept-plain \
+                is set.",
+        remedy: "pass the cluster's certificates with --ca, --cert and --key, or set \
+                 security.ca-path, cert-path and key-path; omit them if the cluster does not use \
+                 TLS",
         retryable: false, alias: ""
     }
     CertificateRefused = "TK2012" {
         title: "certificate was rejected",
-        cause: "The certificate is missing, has expired, was issued by a different CA, or is not valid for this host or purpose.",
-        remedy: "issue a certificate from the cluster's CA with `tinykv cert issue`; for a server, pass its advertised host name with --host",
+        cause: "The certificate is missing, has expired, was issued by a different CA, or is not \
+                valid for this host or purpose.",
+        remedy: "issue a certificate from the cluster's CA with `tinykv cert issue`; for a \
+                 server, pass its advertised host name with --host",
         retryable: false, alias: ""
     }
     RoleMissing = "TK2013" {
         title: "permission denied",
-        cause: "The cluster uses role-based authorization, and the name in the client certificate has no role that allows this request.",
-        remedy: "use a certificate with the required role, or grant the role in the security.roles-path file, which is reloaded automatically",
+        cause: "The cluster uses role-based authorization, and the name in the client certificate \
+                has no role that allows this request.",
+        remedy: "use a certificate with the required role, or grant the role in the \
+                 security.roles-path file, which is reloaded automatically",
         retryable: false, alias: ""
     }
     NotBootstrapped = "TK3001" {
         title: "cluster is not bootstrapped",
         cause: "The scheduler is running, but no store has joined the cluster yet.",
-        remedy: "start a store with `tinykv start --roles store -e HOST:PORT`; if the cluster had stores and the scheduler lost its data, run `tinykv recover scheduler`",
+        remedy: "start a store with `tinykv start --roles store -e HOST:PORT`; if the cluster had \
+                 stores and the scheduler lost its data, run `tinykv recover scheduler`",
         retryable: true, alias: "PD:cluster:ErrNotBootstrapped"
     }
     ClusterMismatch = "TK3002" {
         title: "cluster id mismatch",
-        cause: "The request or store has a different cluster id than the server it contacted, so it belongs to another cluster.",
-        remedy: "check the scheduler address; if the scheduler lost its data directory, run `tinykv recover scheduler`",
+        cause: "The request or store has a different cluster id than the server it contacted, so \
+                it belongs to another cluster.",
+        remedy: "check the scheduler address; if the scheduler lost its data directory, run \
+                 `tinykv recover scheduler`",
         retryable: false, alias: ""
     }
     AlreadyBootstrapped = "TK3003" {
         title: "cluster is already bootstrapped",
-        cause: "Another store bootstrapped the cluster first, or this store repeated its bootstrap request.",
+        cause: "Another store bootstrapped the cluster first, or this store repeated its \
+                bootstrap request.",
         remedy: "restart the store, and it joins the existing cluster automatically",
         retryable: false, alias: "PD:cluster:ErrAlreadyBootstrapped"
     }
     StoreRemoved = "TK3004" {
         title: "store was removed from the cluster",
-        cause: "The store is in the tombstone state. It no longer holds any regions, and its id can never be reused.",
+        cause: "The store is in the tombstone state. It no longer holds any regions, and its id \
+                can never be reused.",
         remedy: "start a new store with an empty data directory",
         retryable: false, alias: "PD:cluster:ErrStoreIsTombstone"
     }
     AddressTaken = "TK3005" {
         title: "store address is already registered",
-        cause: "Two stores advertise the same address. The error message names the store that registered it first.",
-        remedy: "advertise a different address; if the other store is permanently lost, run `tinykv stores remove ID`",
+        cause: "Two stores advertise the same address. The error message names the store that \
+                registered it first.",
+        remedy: "advertise a different address; if the other store is permanently lost, run \
+                 `tinykv stores remove ID`",
         retryable: false, alias: ""
     }
     LevelNotKnown = "TK3006" {
         title: "some stores do not support the feature level",
-        cause: "The cluster's feature level can only be raised after every store has reported that its version supports the new level.",
-        remedy: "upgrade the stores named in the error message, or remove lost ones with `tinykv stores remove ID`, then rerun `tinykv level raise`",
+        cause: "The cluster's feature level can only be raised after every store has reported \
+                that its version supports the new level.",
+        remedy: "upgrade the stores named in the error message, or remove lost ones with `tinykv \
+                 stores remove ID`, then rerun `tinykv level raise`",
         retryable: false, alias: ""
     }
     StoreNotReached = "TK3007" {
         title: "scheduler cannot reach the store",
-        cause: "Before it registers a store, the scheduler connects to the store's advertised address to verify that clients and other stores can use it. That connection failed.",
-        remedy: "set server.advertise-addr (--advertise-addr HOST:PORT) to an address that other machines can reach; check that a host name resolves on the scheduler's machine; if the certificate was rejected, issue a new one for this node",
+        cause: "Before it registers a store, the scheduler connects to the store's advertised \
+                address to verify that clients and other stores can use it. That connection \
+                failed.",
+        remedy: "set server.advertise-addr (--advertise-addr HOST:PORT) to an address that other \
+                 machines can reach; check that a host name resolves on the scheduler's machine; \
+                 if the certificate was rejected, issue a new one for this node",
         retryable: false, alias: ""
     }
     OutdatedData = "TK3008" {
         title: "data directory is stale",
-        cause: "The data directory is an old copy or was rolled back. The node may have voted or acknowledged writes since then, so it cannot safely rejoin the cluster with this data.",
-        remedy: "start the node with its latest data directory; if that is lost, start it with an empty directory, and it copies its data from the other replicas",
+        cause: "The data directory is an old copy or was rolled back. The node may have voted or \
+                acknowledged writes since then, so it cannot safely rejoin the cluster with this \
+                data.",
+        remedy: "start the node with its latest data directory; if that is lost, start it with an \
+                 empty directory, and it copies its data from the other replicas",
         retryable: false, alias: ""
     }
     StoreNeeded = "TK3009" {
         title: "cannot decommission the store",
-        cause: "A store's replicas must move to other stores before it is removed, but there are not enough other stores to hold them.",
+        cause: "A store's replicas must move to other stores before it is removed, but there are \
+                not enough other stores to hold them.",
         remedy: "add another store first, or lower max-replicas (POST /pd/api/v1/config/replicate)",
         retryable: false, alias: ""
     }
     MemberKnown = "TK3010" {
         title: "duplicate scheduler member name or address",
-        cause: "An existing scheduler member has the same name or address. Membership is tied to a member's data directory, so a node with an empty directory cannot take over an existing member.",
-        remedy: "use a different name or address; if the old member is lost, remove it first with `tinykv scheduler remove ID`",
+        cause: "An existing scheduler member has the same name or address. Membership is tied to \
+                a member's data directory, so a node with an empty directory cannot take over an \
+                existing member.",
+        remedy: "use a different name or address; if the old member is lost, remove it first with \
+                 `tinykv scheduler remove ID`",
         retryable: false, alias: ""
     }
     MemberGone = "TK3011" {
         title: "scheduler member was removed",
-        cause: "This member was removed from the scheduler's Raft group, and its id can never be reused.",
-        remedy: "shut the member down permanently, or delete its data directory and restart it with --join",
+        cause: "This member was removed from the scheduler's Raft group, and its id can never be \
+                reused.",
+        remedy: "shut the member down permanently, or delete its data directory and restart it \
+                 with --join",
         retryable: false, alias: ""
     }
     SchedulerLost = "TK3020" {
         title: "scheduler data is lost",
-        cause: "The stores belong to an existing cluster, but the scheduler's data directory is missing or corrupt.",
-        remedy: "rebuild the scheduler from the stores with `tinykv recover scheduler`; a single-member scheduler can also start from a copy of its data directory",
+        cause: "The stores belong to an existing cluster, but the scheduler's data directory is \
+                missing or corrupt.",
+        remedy: "rebuild the scheduler from the stores with `tinykv recover scheduler`; a \
+                 single-member scheduler can also start from a copy of its data directory",
         retryable: false, alias: ""
     }
     StoreAlive = "TK3021" {
         title: "store declared as lost may still be running",
-        cause: "Recovery removes a lost store's replicas without its participation. If that store is still running, it could keep serving the same regions and cause a split brain.",
-        remedy: "stop the store permanently and wait until it has sent no heartbeat for 20 s; if the store is healthy, do not declare it lost",
+        cause: "Recovery removes a lost store's replicas without its participation. If that store \
+                is still running, it could keep serving the same regions and cause a split brain.",
+        remedy: "stop the store permanently and wait until it has sent no heartbeat for 20 s; if \
+                 the store is healthy, do not declare it lost",
         retryable: false, alias: ""
     }
     KeyNotFound = "TK4001" {
@@ -251,32 +308,38 @@ catalogue! {
     }
     CasMismatch = "TK4002" {
         title: "compare-and-swap failed",
-        cause: "The key's current value differs from the expected value, usually because another client changed it.",
+        cause: "The key's current value differs from the expected value, usually because another \
+                client changed it.",
         remedy: "read the current value, and retry if the update still applies",
         retryable: false, alias: ""
     }
     KeyModeConflict = "TK4101" {
         title: "cannot mix raw and transactional data",
-        cause: "In API mode v1, the first write decides whether a cluster holds raw or transactional data. Mixing the two would make both unreadable.",
-        remedy: "use the API that matches the existing data, or restore a backup into a new cluster with storage.api = \"v2\", which supports both",
+        cause: "In API mode v1, the first write decides whether a cluster holds raw or \
+                transactional data. Mixing the two would make both unreadable.",
+        remedy: "use the API that matches the existing data, or restore a backup into a new \
+                 cluster with storage.api = \"v2\", which supports both",
         retryable: false, alias: ""
     }
     ApiVersionMismatch = "TK4102" {
         title: "API version mismatch",
-        cause: "The request or node uses an API version that the cluster's API mode does not accept. The mode (storage.api) is fixed when the first store joins the cluster.",
+        cause: "The request or node uses an API version that the cluster's API mode does not \
+                accept. The mode (storage.api) is fixed when the first store joins the cluster.",
         remedy: "configure the client with the cluster's API version",
         retryable: false, alias: "KV:Storage:ApiVersionNotMatched"
     }
     KeyspacePrefix = "TK4103" {
         title: "key has no valid keyspace prefix",
-        cause: "In API mode v2, raw keys must start with `r` and transactional keys with `x`, followed by a 3-byte keyspace id.",
+        cause: "In API mode v2, raw keys must start with `r` and transactional keys with `x`, \
+                followed by a 3-byte keyspace id.",
         remedy: "configure the client for API V2, so that it adds the prefix",
         retryable: false, alias: "KV:Storage:InvalidKeyMode"
     }
     TtlNotEnabled = "TK4104" {
         title: "TTL is not enabled",
         cause: "The cluster uses API mode v1, which stores values without an expiry time.",
-        remedy: "create a new cluster with storage.api = \"v1ttl\" or \"v2\" and use raw keys; migrate existing data with `tinykv restore`",
+        remedy: "create a new cluster with storage.api = \"v1ttl\" or \"v2\" and use raw keys; \
+                 migrate existing data with `tinykv restore`",
         retryable: false, alias: "KV:Storage:TtlNotEnabled"
     }
     UnknownColumnFamily = "TK4105" {
@@ -293,26 +356,31 @@ catalogue! {
     }
     ValueTooLarge = "TK4107" {
         title: "value is too large",
-        cause: "The value exceeds the limit of 8,323,072 bytes (8 MiB minus 64 KiB), which ensures that a write fits in one Raft log entry.",
+        cause: "The value exceeds the limit of 8,323,072 bytes (8 MiB minus 64 KiB), which \
+                ensures that a write fits in one Raft log entry.",
         remedy: "split the value across several keys",
         retryable: false, alias: ""
     }
     InvalidRequest = "TK4108" {
         title: "invalid request",
-        cause: "The request has a missing or invalid argument, refers to something that does not exist, or is not allowed in the current state.",
+        cause: "The request has a missing or invalid argument, refers to something that does not \
+                exist, or is not allowed in the current state.",
         remedy: "correct the problem described in the error message",
         retryable: false, alias: ""
     }
     Unsupported = "TK4109" {
         title: "unsupported request",
         cause: "This version of tinykv does not implement the requested command or feature.",
-        remedy: "disable the client feature that sends this request; reference/tikv-compatibility.md in the manual lists what is not supported",
+        remedy: "disable the client feature that sends this request; \
+                 reference/tikv-compatibility.md in the manual lists what is not supported",
         retryable: false, alias: ""
     }
     WriteConflict = "TK4201" {
         title: "write conflict",
-        cause: "After this transaction started, another transaction committed a write to one of the keys that this one writes.",
-        remedy: "retry in a new transaction, including its reads; a pessimistic transaction avoids conflicts by locking keys before it reads them",
+        cause: "After this transaction started, another transaction committed a write to one of \
+                the keys that this one writes.",
+        remedy: "retry in a new transaction, including its reads; a pessimistic transaction \
+                 avoids conflicts by locking keys before it reads them",
         retryable: false, alias: "KV:Storage:WriteConflict"
     }
     KeyExists = "TK4202" {
@@ -324,36 +392,42 @@ catalogue! {
     Deadlock = "TK4203" {
         title: "deadlock detected",
         cause: "Two or more transactions are waiting for each other's locks in a cycle.",
-        remedy: "roll back and retry the transaction; lock keys in a consistent order to avoid deadlocks",
+        remedy: "roll back and retry the transaction; lock keys in a consistent order to avoid \
+                 deadlocks",
         retryable: false, alias: "KV:Storage:Deadlock"
     }
     TxnAborted = "TK4204" {
         title: "transaction was rolled back",
-        cause: "The transaction's locks expired because it ran too long or its client stopped sending heartbeats. Another client then encountered the locks and rolled it back.",
+        cause: "The transaction's locks expired because it ran too long or its client stopped \
+                sending heartbeats. Another client then encountered the locks and rolled it back.",
         remedy: "retry in a new transaction, and keep transactions short",
         retryable: false, alias: "KV:Storage:TxnLockNotFound"
     }
     KeyLocked = "TK4205" {
         title: "key is locked by another transaction",
-        cause: "The transaction that holds the lock is still running, or its client crashed and the lock's TTL has not expired yet.",
+        cause: "The transaction that holds the lock is still running, or its client crashed and \
+                the lock's TTL has not expired yet.",
         remedy: "retry in a few seconds",
         retryable: true, alias: "KV:Storage:KeyIsLocked"
     }
     NotLeader = "TK5001" {
         title: "peer is not the region leader",
-        cause: "The region's leader changed after the client cached its route, or an election is in progress.",
+        cause: "The region's leader changed after the client cached its route, or an election is \
+                in progress.",
         remedy: "retry; clients switch to the new leader automatically",
         retryable: true, alias: "KV:Raftstore:NotLeader"
     }
     RegionNotFound = "TK5002" {
         title: "region not found on the store",
         cause: "The region has moved to other stores, or the request did not specify a region.",
-        remedy: "retry; clients refresh their region cache automatically, but every request must include a region context",
+        remedy: "retry; clients refresh their region cache automatically, but every request must \
+                 include a region context",
         retryable: true, alias: "KV:Raftstore:RegionNotFound"
     }
     EpochNotMatch = "TK5003" {
         title: "region epoch mismatch",
-        cause: "The region's key range or membership changed after the client cached its route, for example because of a split.",
+        cause: "The region's key range or membership changed after the client cached its route, \
+                for example because of a split.",
         remedy: "retry; clients refresh their region cache automatically",
         retryable: true, alias: "KV:Raftstore:EpochNotMatch"
     }
@@ -365,32 +439,39 @@ catalogue! {
     }
     StoreNotMatch = "TK5005" {
         title: "store id mismatch",
-        cause: "The request was meant for a different store, usually because a new store has taken over the old one's address.",
+        cause: "The request was meant for a different store, usually because a new store has \
+                taken over the old one's address.",
         remedy: "retry; clients fetch the store's current address from the scheduler automatically",
         retryable: true, alias: "KV:Raftstore:StoreNotMatch"
     }
     EntryTooLarge = "TK5006" {
         title: "Raft entry is too large",
-        cause: "All writes of a request are replicated as one Raft log entry, which is limited to 12 MiB.",
+        cause: "All writes of a request are replicated as one Raft log entry, which is limited to \
+                12 MiB.",
         remedy: "send smaller batches",
         retryable: false, alias: "KV:Raftstore:EntryTooLarge"
     }
     ServerIsBusy = "TK5008" {
         title: "server is busy",
-        cause: "A queue or memory quota is full, or the server is temporarily unable to serve the request. The error message gives the reason.",
+        cause: "A queue or memory quota is full, or the server is temporarily unable to serve the \
+                request. The error message gives the reason.",
         remedy: "reduce the number of concurrent requests, or retry later",
         retryable: true, alias: "KV:Raftstore:ServerIsBusy"
     }
     Undetermined = "TK5009" {
         title: "write outcome is unknown",
-        cause: "The store stopped, or the request timed out, after the write was accepted but before a response arrived. The write may or may not have been applied.",
+        cause: "The store stopped, or the request timed out, after the write was accepted but \
+                before a response arrived. The write may or may not have been applied.",
         remedy: "read the key to check the result, and retry only idempotent writes",
         retryable: false, alias: ""
     }
     DataIsNotReady = "TK5010" {
         title: "replica is not ready for the stale read",
-        cause: "The timestamp of the stale read (stale_read) is above the replica's safe timestamp, so the replica may be missing writes. Open transactions hold back the safe timestamp.",
-        remedy: "read from the leader, or use a timestamp that is older than a few times resolved-ts.advance-ts-interval",
+        cause: "The timestamp of the stale read (stale_read) is above the replica's safe \
+                timestamp, so the replica may be missing writes. Open transactions hold back the \
+                safe timestamp.",
+        remedy: "read from the leader, or use a timestamp that is older than a few times \
+                 resolved-ts.advance-ts-interval",
         retryable: true, alias: "KV:Raftstore:DataIsNotReady"
     }
     DiskIo = "TK6001" {
@@ -401,32 +482,41 @@ catalogue! {
     }
     DiskFull = "TK6002" {
         title: "disk is full",
-        cause: "The disk that holds the data directory has too little free space. Writes are rejected, but reads still work.",
+        cause: "The disk that holds the data directory has too little free space. Writes are \
+                rejected, but reads still work.",
         remedy: "free up or add disk space",
         retryable: true, alias: "KV:Raftstore:DiskFull"
     }
     Corrupt = "TK6003" {
         title: "data is corrupt",
-        cause: "Stored data failed a checksum or consistency check. Likely causes are a disk fault, a memory fault, or another program modifying the files.",
-        remedy: "move the corrupt directory aside and start the node with an empty one, so that it copies its data from the other replicas; if there are no other replicas, run `tinykv recover regions` (for a store) or `tinykv recover scheduler`, then `tinykv restore --only-missing`",
+        cause: "Stored data failed a checksum or consistency check. Likely causes are a disk \
+                fault, a memory fault, or another program modifying the files.",
+        remedy: "move the corrupt directory aside and start the node with an empty one, so that \
+                 it copies its data from the other replicas; if there are no other replicas, run \
+                 `tinykv recover regions` (for a store) or `tinykv recover scheduler`, then \
+                 `tinykv restore --only-missing`",
         retryable: false, alias: ""
     }
     Poisoned = "TK6004" {
         title: "node stopped after a disk failure",
-        cause: "A write or fsync failed earlier, so the state of the data on disk is unknown. The node acknowledges no further writes.",
+        cause: "A write or fsync failed earlier, so the state of the data on disk is unknown. The \
+                node acknowledges no further writes.",
         remedy: "find the first error in the log, repair the disk, and restart the node",
         retryable: false, alias: ""
     }
     BackupStorage = "TK8001" {
         title: "backup storage error",
-        cause: "A file in the backup storage cannot be written, read or deleted. The error message gives the reason.",
-        remedy: "check that the backup location exists, is writable and has free space, then rerun the command to resume",
+        cause: "A file in the backup storage cannot be written, read or deleted. The error \
+                message gives the reason.",
+        remedy: "check that the backup location exists, is writable and has free space, then \
+                 rerun the command to resume",
         retryable: false, alias: ""
     }
     BackupDamaged = "TK8002" {
         title: "backup is corrupt",
         cause: "A file in the backup is missing, or its contents differ from what was written.",
-        remedy: "run `tinykv backup verify DIR` to find an intact backup, and restore it with `tinykv restore DIR --backup NAME`",
+        remedy: "run `tinykv backup verify DIR` to find an intact backup, and restore it with \
+                 `tinykv restore DIR --backup NAME`",
         retryable: false, alias: ""
     }
     BackupNotFound = "TK8003" {
@@ -437,19 +527,24 @@ catalogue! {
     }
     BackupInUse = "TK8004" {
         title: "backup storage is locked",
-        cause: "Another backup or prune command is writing to the same backup storage. Only one can run at a time.",
+        cause: "Another backup or prune command is writing to the same backup storage. Only one \
+                can run at a time.",
         remedy: "wait for the other command to finish, then rerun this one",
         retryable: true, alias: ""
     }
     RestoreOccupied = "TK8005" {
         title: "restore conflicts with the target cluster",
-        cause: "The cluster has keys in the restored range that differ from the backup, or has no matching keyspace. By default, a restore never overwrites or deletes keys.",
-        remedy: "add --only-missing to restore deleted keys, --overwrite to make all keys match the backup, or --prefix a/ --to b/ to restore under a different prefix",
+        cause: "The cluster has keys in the restored range that differ from the backup, or has no \
+                matching keyspace. By default, a restore never overwrites or deletes keys.",
+        remedy: "add --only-missing to restore deleted keys, --overwrite to make all keys match \
+                 the backup, or --prefix a/ --to b/ to restore under a different prefix",
         retryable: false, alias: ""
     }
     BackupOutdated = "TK8006" {
         title: "GC removed versions that the backup needed",
-        cause: "The GC safe point passed the backup's timestamp. Either a client advanced it without checking the service safe points, or the backup could not reach the scheduler for an hour.",
+        cause: "The GC safe point passed the backup's timestamp. Either a client advanced it \
+                without checking the service safe points, or the backup could not reach the \
+                scheduler for an hour.",
         remedy: "rerun the backup, which reuses the data that it has already stored",
         retryable: true, alias: ""
     }
@@ -487,9 +582,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_complete_unique_and_ordered() {
+    fn entries_are_complete_unique_and_sorted() {
         for pair in CATALOGUE.windows(2) {
-            assert!(pair[0].code < pair[1].code, "{} should sort before {}", pair[0].code, pair[1].code);
+            assert!(
+                pair[0].code < pair[1].code,
+                "{} should sort before {}",
+                pair[0].code,
+                pair[1].code
+            );
         }
         for (entry, code) in CATALOGUE.iter().zip(Code::ALL) {
             assert!(entry.code.len() == 6 && entry.code.starts_with("TK"), "{}", entry.code);

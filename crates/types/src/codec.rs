@@ -3,7 +3,7 @@
 //!
 //! Fixed-width integers are big-endian. A record is
 //! `length u32 | CRC32C u32 | version u8 | payload`. The length counts the version and the payload.
-//! The checksum covers the length, the version and the payload (docs/formats.md).
+//! The checksum covers the length, the version and the payload (docs/internals/formats.md).
 
 use crate::Bytes;
 
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_comes_back() {
+    fn record_round_trips() {
         let mut out = Vec::new();
         put_record(&mut out, 1, b"one");
         put_record(&mut out, 2, b"");
@@ -225,28 +225,28 @@ mod tests {
     }
 
     #[test]
-    fn a_record_has_its_golden_bytes() {
+    fn record_matches_golden_bytes() {
         let mut out = Vec::new();
         put_record(&mut out, 1, b"abc");
         assert_eq!(out, [0, 0, 0, 4, 0xe7, 0x07, 0x3a, 0x4f, 1, b'a', b'b', b'c']);
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn detects_every_bit_flip_and_truncation() {
         let mut out = Vec::new();
         put_record(&mut out, 1, b"some payload");
-        for cut in 0..out.len() {
-            assert_eq!(get_record(&out[..cut]), Err(DecodeError::Truncated));
+        for len in 0..out.len() {
+            assert_eq!(get_record(&out[..len]), Err(DecodeError::Truncated));
         }
         for bit in 0..out.len() * 8 {
-            let mut damaged = out.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(get_record(&damaged).is_err(), "flip of bit {bit} was not detected");
+            let mut corrupt = out.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(get_record(&corrupt).is_err(), "flip of bit {bit} was not detected");
         }
     }
 
     #[test]
-    fn values_come_back() {
+    fn values_round_trip() {
         let bytes = Writer::new().u8(1).u16(2).u32(3).u64(4).bytes(b"five").finish();
         let mut reader = Reader::new(&bytes);
         assert_eq!(

@@ -38,7 +38,13 @@ impl RequestContext {
     /// Returns true if a follower may serve a current read after fetching a read index from the
     /// leader. Raw data has no MVCC history, so a raw stale read is served as a current follower
     /// read.
-    pub fn takes_followers(&self) -> bool {
+    pub fn allows_follower_read(&self) -> bool {
         self.replica_read || self.stale_read
+    }
+
+    /// The former name of [`Self::allows_follower_read`].
+    #[deprecated(note = "renamed to `allows_follower_read`")]
+    pub fn takes_followers(&self) -> bool {
+        self.allows_follower_read()
     }
 }

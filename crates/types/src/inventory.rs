@@ -16,7 +16,7 @@ pub struct LogPoint {
 
 /// How much of a region's data a replica contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Holds {
+pub enum ReplicaContents {
     /// The complete data, as of the applied index.
     #[default]
     Data,
@@ -26,6 +26,10 @@ pub enum Holds {
     Nothing,
 }
 
+/// The former name of [`ReplicaContents`].
+#[deprecated(note = "renamed to `ReplicaContents`")]
+pub use ReplicaContents as Holds;
+
 /// The persisted state of one peer on a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replica {
@@ -34,7 +38,7 @@ pub struct Replica {
     /// The peer's id.
     pub peer: PeerId,
     /// How much of the region's data is present.
-    pub holds: Holds,
+    pub holds: ReplicaContents,
     /// The last applied log entry.
     pub applied: LogPoint,
     /// The last entry in the peer's Raft log.

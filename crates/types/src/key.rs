@@ -129,8 +129,9 @@ pub fn encoded_prefix_len(encoded: &[u8]) -> Option<usize> {
     let at = encoded.chunks(ENCODED_GROUP).position(is_last)?;
     let group = &encoded[at * ENCODED_GROUP..];
     let padding = usize::from(MARKER - group.get(GROUP)?);
-    let is_filled = padding <= GROUP && group[GROUP - padding..GROUP].iter().all(|&byte| byte == 0);
-    is_filled.then_some((at + 1) * ENCODED_GROUP)
+    let is_padding_valid =
+        padding <= GROUP && group[GROUP - padding..GROUP].iter().all(|&byte| byte == 0);
+    is_padding_valid.then_some((at + 1) * ENCODED_GROUP)
 }
 
 /// Like [`decode`], but returns `None` if any bytes follow the key.
@@ -175,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encoding_has_tikvs_bytes() {
+    fn encoding_matches_tikv() {
         let cases: [(&[u8], &[u8]); 4] = [
             (b"", &[0, 0, 0, 0, 0, 0, 0, 0, 0xf7]),
             (&[1, 2, 3], &[1, 2, 3, 0, 0, 0, 0, 0, 0xfa]),
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn encoding_keeps_order_and_comes_back() {
+    fn encoding_preserves_order_and_round_trips() {
         let mut rng = 0x9e37_79b9_u64;
         let mut next = || {
             rng =
@@ -214,15 +215,15 @@ mod tests {
     }
 
     #[test]
-    fn damaged_encodings_are_refused() {
-        for damaged in [
+    fn rejects_malformed_encodings() {
+        for malformed in [
             &[][..],
             &[1, 2, 3],
             &[1, 0, 0, 0, 0, 0, 0, 0, 0xff],
             &[1, 0, 0, 0, 0, 0, 0, 9, 0xf8],
             &[1, 0, 0, 0, 0, 0, 0, 9, 0xf6],
         ] {
-            assert_eq!(encoded_prefix_len(damaged), None);
+            assert_eq!(encoded_prefix_len(malformed), None);
         }
         assert_eq!(decode(&[]), None);
         assert_eq!(decode(&[1, 2, 3]), None);
@@ -231,13 +232,21 @@ mod tests {
             None,
             "missing final group should be rejected"
         );
-        assert_eq!(decode(&[1, 0, 0, 0, 0, 0, 0, 9, 0xf8]), None, "non-zero padding should be rejected");
+        assert_eq!(
+            decode(&[1, 0, 0, 0, 0, 0, 0, 9, 0xf8]),
+            None,
+            "non-zero padding should be rejected"
+        );
         assert_eq!(
             decode(&[0, 0, 0, 0, 0, 0, 0, 0, 0x10]),
             None,
             "invalid marker should be rejected"
         );
-        assert_eq!(decode_exact(&[0, 0, 0, 0, 0, 0, 0, 0, 0xf7, 1]), None, "trailing bytes should be rejected");
+        assert_eq!(
+            decode_exact(&[0, 0, 0, 0, 0, 0, 0, 0, 0xf7, 1]),
+            None,
+            "trailing bytes should be rejected"
+        );
     }
 
     #[test]

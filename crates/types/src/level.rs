@@ -84,13 +84,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_says_nothing_knows_the_first_level() {
+    fn unreported_level_defaults_to_first() {
         assert_eq!(FeatureLevel::from_wire(0), FeatureLevel::FIRST);
         assert_eq!(FeatureLevel::from_wire(7), FeatureLevel(7));
     }
 
     #[test]
-    fn the_level_of_a_cluster_never_falls() {
+    fn cluster_level_never_decreases() {
         let level = ClusterLevel::default();
         assert!(level.clone().raise(FeatureLevel(3)));
         assert!(!level.raise(FeatureLevel(3)) && !level.raise(FeatureLevel(2)));

@@ -45,12 +45,16 @@ pub use context::RequestContext;
 pub use error::{ErrorClass, RegionError};
 pub use histogram::Histogram;
 pub use ids::{ClusterId, PeerId, RegionId, StoreId};
-pub use inventory::{Holds, Inventory, LogPoint, Replica};
+#[allow(deprecated, reason = "released name")]
+pub use inventory::Holds;
+pub use inventory::{Inventory, LogPoint, Replica, ReplicaContents};
 pub use key::KeyRange;
 pub use keyspace::KeyspaceState;
 pub use level::{ClusterLevel, FeatureLevel};
 pub use modify::Modify;
 pub use region::{Peer, PeerRole, Region, RegionEpoch};
 pub use seen::Seen;
-pub use standing::{Incarnation, Standing};
+#[allow(deprecated, reason = "released name")]
+pub use standing::Standing;
+pub use standing::{Incarnation, RegistrationState};
 pub use timestamp::TimeStamp;

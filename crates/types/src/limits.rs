@@ -33,7 +33,11 @@ pub const BATCH_MESSAGE_BYTES_MAX: usize = 256 * MIB;
 
 /// The maximum size of the values that one command returns, such as those of the keys in a
 /// pessimistic lock request.
-pub const COMMAND_ANSWER_BYTES_MAX: usize = 64 * MIB;
+pub const COMMAND_RESPONSE_BYTES_MAX: usize = 64 * MIB;
+
+/// The former name of [`COMMAND_RESPONSE_BYTES_MAX`].
+#[deprecated(note = "renamed to `COMMAND_RESPONSE_BYTES_MAX`")]
+pub const COMMAND_ANSWER_BYTES_MAX: usize = COMMAND_RESPONSE_BYTES_MAX;
 
 /// The number of cursor steps that a read may take on its connection's thread before it moves to
 /// the read pool. This costs about as much as four thread switches.
@@ -98,7 +102,11 @@ pub const DISK_RESERVE_BYTES: u64 = 64 * MIB as u64;
 
 /// The free disk space below which compactions pause, so that the remainder is left for other
 /// writes.
-pub const DISK_MERGE_RESERVE_BYTES: u64 = 48 * MIB as u64;
+pub const DISK_COMPACTION_RESERVE_BYTES: u64 = 48 * MIB as u64;
+
+/// The former name of [`DISK_COMPACTION_RESERVE_BYTES`].
+#[deprecated(note = "renamed to `DISK_COMPACTION_RESERVE_BYTES`")]
+pub const DISK_MERGE_RESERVE_BYTES: u64 = DISK_COMPACTION_RESERVE_BYTES;
 
 /// The free disk space below which leaders reject all writes. Above it they still accept commits,
 /// rollbacks, transaction heartbeats and deletes. Several hundred thousand of those fit even if no
@@ -119,10 +127,18 @@ pub const STREAM_MESSAGES_WAITING_MAX: usize = 64;
 
 /// The maximum number of responses in one BatchCommands message. A message is sent earlier if the
 /// response queue is empty.
-pub const STREAM_ANSWERS_MAX: usize = 256;
+pub const STREAM_RESPONSES_MAX: usize = 256;
+
+/// The former name of [`STREAM_RESPONSES_MAX`].
+#[deprecated(note = "renamed to `STREAM_RESPONSES_MAX`")]
+pub const STREAM_ANSWERS_MAX: usize = STREAM_RESPONSES_MAX;
 
 /// The size at which no more responses are added to a BatchCommands message.
-pub const STREAM_ANSWER_BYTES_MAX: usize = MIB;
+pub const STREAM_RESPONSE_BYTES_MAX: usize = MIB;
+
+/// The former name of [`STREAM_RESPONSE_BYTES_MAX`].
+#[deprecated(note = "renamed to `STREAM_RESPONSE_BYTES_MAX`")]
+pub const STREAM_ANSWER_BYTES_MAX: usize = STREAM_RESPONSE_BYTES_MAX;
 
 /// The batch size for range deletions on an engine without range tombstones.
 pub const DELETE_RANGE_BATCH_BYTES: usize = 4 * MIB;
@@ -152,7 +168,11 @@ pub const ID_WINDOW: u64 = 1000;
 /// How long a restarted scheduler waits for stores to report the highest ids and timestamps that
 /// they have seen. A live store reconnects within [`TRANSPORT_RETRY_MAX`] and scans its regions in
 /// a second or two.
-pub const LEARNING_MAX: Duration = Duration::from_secs(10);
+pub const ID_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The former name of [`ID_RECOVERY_TIMEOUT`].
+#[deprecated(note = "renamed to `ID_RECOVERY_TIMEOUT`")]
+pub const LEARNING_MAX: Duration = ID_RECOVERY_TIMEOUT;
 
 /// The number of ids to skip if unreported ids may be in use. It exceeds the number allocated
 /// between two backups, even years apart, and is negligible in a 64-bit id space.
@@ -267,11 +287,19 @@ pub const OPERATOR_RECORD_TTL: Duration = Duration::from_secs(10 * 60);
 
 /// The maximum number of operator steps waiting to be sent to stores. Further steps are dropped,
 /// which is safe because unfinished steps are resent.
-pub const ORDERS_WAITING_MAX: usize = 4 * KIB;
+pub const OPERATOR_STEPS_WAITING_MAX: usize = 4 * KIB;
+
+/// The former name of [`OPERATOR_STEPS_WAITING_MAX`].
+#[deprecated(note = "renamed to `OPERATOR_STEPS_WAITING_MAX`")]
+pub const ORDERS_WAITING_MAX: usize = OPERATOR_STEPS_WAITING_MAX;
 
 /// The maximum number of operator steps queued on one store's heartbeat stream. If the store falls
 /// further behind, steps are dropped and resent later.
-pub const ORDERS_OF_STORE_WAITING_MAX: usize = KIB;
+pub const STORE_OPERATOR_STEPS_WAITING_MAX: usize = KIB;
+
+/// The former name of [`STORE_OPERATOR_STEPS_WAITING_MAX`].
+#[deprecated(note = "renamed to `STORE_OPERATOR_STEPS_WAITING_MAX`")]
+pub const ORDERS_OF_STORE_WAITING_MAX: usize = STORE_OPERATOR_STEPS_WAITING_MAX;
 
 /// The maximum number of region heartbeats from one stream that wait for the scheduler's log
 /// together. They share one fsync.
@@ -284,7 +312,11 @@ pub const REGION_REPORTS_WAITING_MAX: usize = 64 * KIB;
 
 /// The maximum number of splits for which a store concurrently requests ids from the scheduler.
 /// Other regions retry at their next split check.
-pub const SPLITS_UNDER_WAY_MAX: usize = 64;
+pub const SPLITS_IN_FLIGHT_MAX: usize = 64;
+
+/// The former name of [`SPLITS_IN_FLIGHT_MAX`].
+#[deprecated(note = "renamed to `SPLITS_IN_FLIGHT_MAX`")]
+pub const SPLITS_UNDER_WAY_MAX: usize = SPLITS_IN_FLIGHT_MAX;
 
 /// The maximum number of requests waiting for locks on one store. Further requests immediately get
 /// an error with the conflicting lock.

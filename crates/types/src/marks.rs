@@ -62,8 +62,8 @@ mod sim {
     /// Suspends the calling future if [`buggify`] returns true for `name`. Called by
     /// [`pause!`](crate::pause).
     pub async fn pause(name: &'static str) {
-        let mut goes_on = !buggify(name);
-        poll_fn(|cx| match std::mem::replace(&mut goes_on, true) {
+        let mut resumed = !buggify(name);
+        poll_fn(|cx| match std::mem::replace(&mut resumed, true) {
             true => Poll::Ready(()),
             false => {
                 PAUSED.with_borrow_mut(|paused| paused.push(cx.waker().clone()));
@@ -189,14 +189,14 @@ pub use crate::{buggify, mutant, pause, sometimes};
 mod tests {
     #[cfg(not(any(feature = "sim", feature = "mutants")))]
     #[test]
-    fn marks_are_constants_without_their_features() {
+    fn macros_are_constants_without_features() {
         sometimes!("never counted");
         const { assert!(!buggify!("never") && !mutant!("never")) }
     }
 
     #[cfg(feature = "sim")]
     #[test]
-    fn what_happened_is_counted_and_the_generator_decides() {
+    fn counts_probes_and_consults_buggify_callback() {
         use super::{count, set_buggify, take_counts};
         take_counts();
         sometimes!("seen");
@@ -214,7 +214,7 @@ mod tests {
 
     #[cfg(feature = "sim")]
     #[test]
-    fn a_future_stands_still_where_the_generator_says_so_until_it_is_woken() {
+    fn pause_suspends_future_at_selected_point() {
         use std::{
             pin::pin,
             task::{Context, Poll, Waker},
@@ -236,7 +236,7 @@ mod tests {
 
     #[cfg(feature = "mutants")]
     #[test]
-    fn one_mutant_is_on_at_a_time() {
+    fn only_one_mutant_is_enabled() {
         use super::set_mutant;
         assert!(!mutant!("a"));
         set_mutant(Some("a"));

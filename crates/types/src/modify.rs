@@ -5,7 +5,7 @@ use crate::{Bytes, Cf, KeyRange};
 /// A single modification. A write is a list of modifications that are applied atomically and in
 /// order.
 ///
-/// Keys and values are in stored form (docs/formats.md).
+/// Keys and values are in stored form (docs/internals/formats.md).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Modify {
     /// Sets `key` to `value`, replacing any existing value. An empty value is stored like any

@@ -35,7 +35,7 @@ const PROPOSED_MAX: usize = 64;
 
 /// The persisted state of a store's registration with the scheduler.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct RegistrationState {
     /// The highest cluster feature level that the store has seen. A scheduler with stale data
     /// recovers the level from it.
     pub level: FeatureLevel,
@@ -44,6 +44,10 @@ pub struct Standing {
     /// The incarnations proposed since the last confirmation, oldest first.
     pub proposed: Vec<Incarnation>,
 }
+
+/// The former name of [`RegistrationState`].
+#[deprecated(note = "renamed to `RegistrationState`")]
+pub type Standing = RegistrationState;
 
 /// The result of comparing a store's incarnations with the scheduler's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +60,7 @@ pub enum Verdict {
     Outdated,
 }
 
-impl Standing {
+impl RegistrationState {
     /// The feature level from which stores persist this state.
     pub const SINCE: FeatureLevel = FeatureLevel(2);
 
@@ -97,7 +101,8 @@ impl Standing {
     pub fn encode_into(&self, out: &mut Writer) {
         let confirmed = self.confirmed.unwrap_or_default();
         out.u32(self.level.0).u64(confirmed.counter).u64(confirmed.number);
-        let count = u32::try_from(self.proposed.len()).expect("proposal count should be at most PROPOSED_MAX");
+        let count = u32::try_from(self.proposed.len())
+            .expect("proposal count should be at most PROPOSED_MAX");
         out.u32(count);
         for proposed in &self.proposed {
             out.u64(proposed.counter).u64(proposed.number);
@@ -108,14 +113,14 @@ impl Standing {
     ///
     /// # Errors
     /// Returns `Truncated` if the input is too short.
-    pub fn decode(bytes: &mut Reader<'_>) -> Result<Standing, DecodeError> {
+    pub fn decode(bytes: &mut Reader<'_>) -> Result<RegistrationState, DecodeError> {
         let level = FeatureLevel(bytes.u32()?);
         let confirmed = Incarnation { counter: bytes.u64()?, number: bytes.u64()? };
         let confirmed = (confirmed.counter != 0).then_some(confirmed);
         let proposed = (0..bytes.u32()?)
             .map(|_| Ok(Incarnation { counter: bytes.u64()?, number: bytes.u64()? }))
             .collect::<Result<_, _>>()?;
-        Ok(Standing { level, confirmed, proposed })
+        Ok(RegistrationState { level, confirmed, proposed })
     }
 }
 
@@ -124,17 +129,17 @@ mod tests {
     use super::*;
 
     /// Returns the state of a store after `times` confirmed starts.
-    fn started(times: u64) -> Standing {
-        let mut standing = Standing::default();
+    fn started(times: u64) -> RegistrationState {
+        let mut state = RegistrationState::default();
         for number in 1..=times {
-            standing.propose(1000 + number);
-            standing.confirm();
+            state.propose(1000 + number);
+            state.confirm();
         }
-        standing
+        state
     }
 
     #[test]
-    fn a_copy_is_outdated_once_the_original_has_gone_on_however_often_it_is_started() {
+    fn stale_copy_stays_outdated_across_restarts() {
         let mut original = started(3);
         let mut copy = original.clone();
         let at_copy = original.newest().unwrap();
@@ -149,21 +154,24 @@ mod tests {
     }
 
     #[test]
-    fn a_confirmation_that_was_lost_is_no_harm() {
-        let mut standing = started(1);
-        standing.propose(8);
-        let known = standing.newest().unwrap();
-        standing.propose(9);
-        assert_eq!(standing.verdict(known), Verdict::Newest);
+    fn lost_confirmation_is_tolerated() {
+        let mut state = started(1);
+        state.propose(8);
+        let known = state.newest().unwrap();
+        state.propose(9);
+        assert_eq!(state.verdict(known), Verdict::Newest);
     }
 
     #[test]
-    fn a_scheduler_with_older_data_refuses_nobody() {
+    fn store_is_ahead_of_stale_scheduler() {
         assert_eq!(started(9).verdict(started(5).newest().unwrap()), Verdict::Ahead);
     }
 
     #[test]
-    fn data_without_any_incarnation_are_older_than_data_with_one() {
-        assert_eq!(Standing::default().verdict(started(1).newest().unwrap()), Verdict::Outdated);
+    fn data_without_incarnation_is_outdated() {
+        assert_eq!(
+            RegistrationState::default().verdict(started(1).newest().unwrap()),
+            Verdict::Outdated
+        );
     }
 }

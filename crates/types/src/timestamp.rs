@@ -67,14 +67,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_survive_composition() {
+    fn compose_round_trips() {
         let ts = TimeStamp::compose(1_763_800_000_123, 262_143);
         assert_eq!((ts.physical_ms(), ts.logical()), (1_763_800_000_123, 262_143));
         assert!(ts < TimeStamp::compose(1_763_800_000_124, 0));
     }
 
     #[test]
-    fn moments_are_written_as_dates() {
+    fn utc_formats_rfc_3339() {
         let cases = [
             (0, "1970-01-01T00:00:00Z"),
             (951_782_399, "2000-02-28T23:59:59Z"),

@@ -21,10 +21,10 @@ use anyhow::{Context, bail, ensure};
 use crate::process::{Process, log_tail};
 
 /// How long a node may take to start.
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a node may take to exit after SIGTERM.
-const ENDED_WITHIN: Duration = Duration::from_secs(15);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Identifies a node, or the clients as one end of a network link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +65,8 @@ pub struct ClusterLaunch {
     pub older: Option<PathBuf>,
     /// The directory for the nodes' data and logs.
     pub dir: PathBuf,
-    /// The number of scheduler nodes. With 0, the only store runs the scheduler in its own process, as `tinykv dev`.
+    /// The number of scheduler nodes. With 0, the only store runs the scheduler in its own process,
+    /// as `tinykv dev`.
     pub schedulers: usize,
     /// The number of stores.
     pub stores: usize,
@@ -90,7 +91,7 @@ pub struct Node {
     pub data: PathBuf,
     /// Whether the node belongs to the cluster, even if it is down. False for a spare or
     /// decommissioned store.
-    pub takes_part: bool,
+    pub is_member: bool,
     status_addr: String,
     log: PathBuf,
     ready_file: PathBuf,
@@ -132,19 +133,19 @@ impl Cluster {
         let version = if launch.older.is_some() { Version::Older } else { Version::Newer };
         let mut nodes = Vec::new();
         for node_id in node_ids {
-            let folder = launch.dir.join(node_id.to_string());
-            std::fs::create_dir_all(&folder)
-                .with_context(|| format!("cannot create {}", folder.display()))?;
+            let node_dir = launch.dir.join(node_id.to_string());
+            std::fs::create_dir_all(&node_dir)
+                .with_context(|| format!("cannot create {}", node_dir.display()))?;
             nodes.push(Node {
                 node_id,
                 addr: port()?,
                 advertised: port()?,
                 status_addr: port()?,
                 version,
-                data: folder.join("data"),
-                takes_part: node_id != NodeId::Store(launch.stores + 1),
+                data: node_dir.join("data"),
+                is_member: node_id != NodeId::Store(launch.stores + 1),
                 log: launch.dir.join(format!("{node_id}.log")),
-                ready_file: folder.join("ready.json"),
+                ready_file: node_dir.join("ready.json"),
                 process: None,
             });
         }
@@ -158,7 +159,7 @@ impl Cluster {
 
     /// Returns the nodes that belong to the cluster.
     pub fn node_ids(&self) -> Vec<NodeId> {
-        self.nodes.iter().filter(|node| node.takes_part).map(|node| node.node_id).collect()
+        self.nodes.iter().filter(|node| node.is_member).map(|node| node.node_id).collect()
     }
 
     /// Returns the stores that belong to the cluster.
@@ -192,12 +193,18 @@ impl Cluster {
 
     /// Returns the node `node_id`. Panics for [`NodeId::Client`] or an unknown node.
     pub fn node(&self, node_id: NodeId) -> &Node {
-        self.nodes.iter().find(|node| node.node_id == node_id).expect("node should exist in the cluster")
+        self.nodes
+            .iter()
+            .find(|node| node.node_id == node_id)
+            .expect("node should exist in the cluster")
     }
 
     /// Like [`Cluster::node`], but returns a mutable reference.
     pub fn node_mut(&mut self, node_id: NodeId) -> &mut Node {
-        self.nodes.iter_mut().find(|node| node.node_id == node_id).expect("node should exist in the cluster")
+        self.nodes
+            .iter_mut()
+            .find(|node| node.node_id == node_id)
+            .expect("node should exist in the cluster")
     }
 
     /// Starts a stopped node, without waiting for it to become ready.
@@ -212,7 +219,7 @@ impl Cluster {
             (Version::Older, Some(older)) => older,
             _ => &launch.binary,
         };
-        let mut command = product(binary);
+        let mut command = tinykv_command(binary);
         command
             .arg(if launch.schedulers == 0 { "dev" } else { "start" })
             .arg("--data")
@@ -251,12 +258,16 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns an error that includes stderr if the command fails.
-    pub fn ask(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        let mut command = product(&self.launch.binary);
+    pub fn run_cli(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        let mut command = tinykv_command(&self.launch.binary);
         command.args(["--endpoints", &self.endpoints()]).args(arguments);
         let output = command.output().context("cannot run the tinykv CLI")?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "command {arguments:?} failed with {}: {said}", output.status);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success(),
+            "command {arguments:?} failed with {}: {stderr}",
+            output.status
+        );
         Ok(String::from_utf8(output.stdout)?)
     }
 
@@ -269,7 +280,7 @@ impl Cluster {
         for node in &mut self.nodes {
             if let Some(process) = &mut node.process {
                 let (_, took) = process
-                    .ready(READY_WITHIN)
+                    .ready(START_TIMEOUT)
                     .await
                     .with_context(|| format!("{} failed to start", node.node_id))?;
                 longest = longest.max(took);
@@ -288,7 +299,7 @@ impl Cluster {
         for node_id in node_ids {
             let process = self.node_mut(*node_id).process.take();
             let process = process.with_context(|| format!("{node_id} is not running"))?;
-            process.strike()?;
+            process.send_kill()?;
             dying.push(process);
         }
         for process in dying {
@@ -304,14 +315,15 @@ impl Cluster {
     /// status.
     pub async fn stop(&mut self, node_id: NodeId) -> anyhow::Result<()> {
         let node = self.node_mut(node_id);
-        let mut process = node.process.take().with_context(|| format!("{node_id} is not running"))?;
+        let mut process =
+            node.process.take().with_context(|| format!("{node_id} is not running"))?;
         process.terminate()?;
-        match process.ended(ENDED_WITHIN).await? {
+        match process.wait_exit(SHUTDOWN_TIMEOUT).await? {
             Some(status) if status.success() => Ok(()),
             Some(status) => {
                 bail!("{node_id} exited with {status} after SIGTERM\n{}", log_tail(&node.log))
             }
-            None => bail!("{node_id} did not exit within {ENDED_WITHIN:?} of SIGTERM"),
+            None => bail!("{node_id} did not exit within {SHUTDOWN_TIMEOUT:?} of SIGTERM"),
         }
     }
 
@@ -324,12 +336,12 @@ impl Cluster {
     }
 
     /// Returns true if the node was started and has not been observed to exit.
-    pub fn runs(&self, node_id: NodeId) -> bool {
+    pub fn is_running(&self, node_id: NodeId) -> bool {
         self.node(node_id).process.is_some()
     }
 
     /// Records that the node's process has exited.
-    pub fn forget(&mut self, node_id: NodeId) {
+    pub fn mark_exited(&mut self, node_id: NodeId) {
         self.node_mut(node_id).process = None;
     }
 
@@ -343,7 +355,7 @@ impl Cluster {
     }
 
     /// Returns the process ids of the running nodes.
-    pub fn ids(&self) -> Vec<(NodeId, u32)> {
+    pub fn pids(&self) -> Vec<(NodeId, u32)> {
         self.nodes
             .iter()
             .filter_map(|node| Some((node.node_id, node.process.as_ref()?.id())))
@@ -355,20 +367,20 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns an error if the status of a process cannot be polled.
-    pub async fn ended_by_themselves(&mut self) -> anyhow::Result<Vec<String>> {
-        let mut ended = Vec::new();
+    pub async fn reap_unexpected_exits(&mut self) -> anyhow::Result<Vec<String>> {
+        let mut exited = Vec::new();
         for node in &mut self.nodes {
             let Some(process) = &mut node.process else { continue };
-            if let Some(status) = process.ended(Duration::ZERO).await? {
+            if let Some(status) = process.wait_exit(Duration::ZERO).await? {
                 node.process = None;
-                ended.push(format!(
+                exited.push(format!(
                     "{} exited unexpectedly: {status}\n{}",
                     node.node_id,
                     log_tail(&node.log)
                 ));
             }
         }
-        Ok(ended)
+        Ok(exited)
     }
 
     /// Returns the log tails of all nodes.
@@ -384,7 +396,7 @@ impl Cluster {
 
 /// Creates a command for `binary` that does not inherit the caller's `TINYKV_*` environment
 /// variables.
-fn product(binary: &Path) -> Command {
+fn tinykv_command(binary: &Path) -> Command {
     let mut command = Command::new(binary);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("TINYKV_") {

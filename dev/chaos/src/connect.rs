@@ -7,41 +7,41 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     cluster::Cluster,
-    dial::{Tinykv, TinykvDial},
+    dial::{Dialer, Tinykv},
     direct::{Direct, Regions},
-    kv::Answer,
+    kv::CallResult,
 };
 
 /// How long a healthy cluster may take to acknowledge a write.
-pub(crate) const SERVES_WITHIN: Duration = Duration::from_secs(30);
+pub(crate) const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of stores in a test cluster.
 pub(crate) const STORES: usize = 3;
 
 /// The polling interval while waiting for a condition.
-pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(50);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The interval between refreshes of the region list from the scheduler.
-const WATCH_EVERY: Duration = Duration::from_millis(250);
+const REGION_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Configures a workload client, which abandons an attempt if the store does not respond within two
 /// seconds.
-pub(crate) fn patient(seed: u64) -> TinykvDial {
-    TinykvDial { seed, timeout: Duration::from_secs(10), attempt: Duration::from_secs(2) }
+pub(crate) fn workload_dialer(seed: u64) -> Dialer {
+    Dialer { seed, timeout: Duration::from_secs(10), attempt: Duration::from_secs(2) }
 }
 
 /// Configures a probe client with a short timeout. A write that does not succeed quickly counts as
 /// unavailability.
-pub(crate) fn impatient(seed: u64) -> TinykvDial {
-    let soon = Duration::from_millis(250);
-    TinykvDial { seed, timeout: soon, attempt: soon }
+pub(crate) fn probe_dialer(seed: u64) -> Dialer {
+    let short = Duration::from_millis(250);
+    Dialer { seed, timeout: short, attempt: short }
 }
 
 pub(crate) async fn dial_all(
     endpoints: &str,
     seed: u64,
     count: u64,
-    dial: fn(u64) -> TinykvDial,
+    dial: fn(u64) -> Dialer,
 ) -> anyhow::Result<Vec<Tinykv>> {
     let mut clients = Vec::new();
     for number in 0..count {
@@ -52,7 +52,7 @@ pub(crate) async fn dial_all(
 }
 
 pub(crate) async fn dial_stores(cluster: &Cluster, client: &Tinykv) -> anyhow::Result<Vec<Direct>> {
-    let known = until(async || {
+    let known = wait_for(async || {
         let stores = client.stores().await?;
         Ok((stores.len() == cluster.stores().len()).then_some(stores))
     })
@@ -62,15 +62,16 @@ pub(crate) async fn dial_stores(cluster: &Cluster, client: &Tinykv) -> anyhow::R
     for node_id in cluster.stores() {
         let node = cluster.node(node_id);
         let info = known.iter().find(|store| store.address == node.advertised);
-        let info = info.with_context(|| format!("{node_id} is not registered with the scheduler"))?;
+        let info =
+            info.with_context(|| format!("{node_id} is not registered with the scheduler"))?;
         direct.push(Direct::new(node_id, info.id.0, &node.addr)?);
     }
     Ok(direct)
 }
 
 /// Waits until every region has a replica on every store.
-pub(crate) async fn replicated(client: &Tinykv, regions: &Regions) -> anyhow::Result<()> {
-    let found = until(async || {
+pub(crate) async fn wait_for_replication(client: &Tinykv, regions: &Regions) -> anyhow::Result<()> {
+    let found = wait_for(async || {
         let found = client.regions().await?;
         let is_done = !found.is_empty()
             && found.iter().all(|info| {
@@ -88,7 +89,7 @@ pub(crate) async fn replicated(client: &Tinykv, regions: &Regions) -> anyhow::Re
 
 pub(crate) async fn watch_regions(client: Tinykv, regions: Regions) {
     loop {
-        sleep(WATCH_EVERY).await;
+        sleep(REGION_REFRESH_INTERVAL).await;
         // Keep the last known regions while the scheduler is unavailable.
         if let Ok(found) = client.regions().await {
             regions.set(found.into_iter().map(|info| info.region).collect());
@@ -98,16 +99,18 @@ pub(crate) async fn watch_regions(client: Tinykv, regions: Regions) {
 
 /// Polls until the closure returns a value. Fails with the last error after
 /// [`AVAILABILITY_TIMEOUT`].
-pub(crate) async fn until<T>(mut ask: impl AsyncFnMut() -> Answer<Option<T>>) -> anyhow::Result<T> {
+pub(crate) async fn wait_for<T>(
+    mut poll: impl AsyncFnMut() -> CallResult<Option<T>>,
+) -> anyhow::Result<T> {
     let begin = Instant::now();
     let mut last = "condition not met".to_owned();
-    while begin.elapsed() < SERVES_WITHIN {
-        match ask().await {
+    while begin.elapsed() < AVAILABILITY_TIMEOUT {
+        match poll().await {
             Ok(Some(found)) => return Ok(found),
             Ok(None) => {}
             Err(failure) => last = failure.to_string(),
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     }
-    bail!("timed out after {SERVES_WITHIN:?}: {last}")
+    bail!("timed out after {AVAILABILITY_TIMEOUT:?}: {last}")
 }

@@ -17,8 +17,8 @@ use proto::pdpb::{AllocIdRequest, UpdateGcSafePointRequest};
 use types::KeyRange;
 
 use crate::{
-    kv::{Answer, Failure, Kv, Swapped},
-    txns::{CommitMode, Locking, Look, Txn, Txns},
+    kv::{CallResult, Failure, Kv, Swapped},
+    txns::{CommitMode, Locking, ReadMethod, Txn, Txns},
 };
 
 /// The call timeout. It is longer than any injected pause, so a resumed process can respond to all
@@ -27,7 +27,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The options for connecting a client to tinykv.
 #[derive(Clone, Copy, Debug)]
-pub struct TinykvDial {
+pub struct Dialer {
     /// The seed for retry backoff jitter.
     pub seed: u64,
     /// The timeout for a whole call, including retries.
@@ -36,15 +36,15 @@ pub struct TinykvDial {
     pub attempt: Duration,
 }
 
-impl TinykvDial {
+impl Dialer {
     /// Returns options under which one attempt may use the whole call timeout. This suits a single
     /// store, where there is no replica to fail over to.
-    pub fn patient(seed: u64) -> TinykvDial {
-        TinykvDial { seed, timeout: CALL_TIMEOUT, attempt: CALL_TIMEOUT }
+    pub fn without_failover(seed: u64) -> Dialer {
+        Dialer { seed, timeout: CALL_TIMEOUT, attempt: CALL_TIMEOUT }
     }
 
     /// Connects to the schedulers at `address`, a comma-separated list of `host:port`.
-    pub async fn dial(&self, address: &str) -> Answer<Tinykv> {
+    pub async fn dial(&self, address: &str) -> CallResult<Tinykv> {
         let options = Options {
             call: CallOptions {
                 timeout: self.timeout,
@@ -70,13 +70,13 @@ pub struct Tinykv {
 
 impl Tinykv {
     /// Fetches all regions from the scheduler.
-    pub async fn regions(&self) -> Answer<Vec<RegionInfo>> {
+    pub async fn regions(&self) -> CallResult<Vec<RegionInfo>> {
         let everything = KeyRange { start: Bytes::new(), end: Bytes::new() };
         self.client.regions(everything, REGIONS_MAX).await.map_err(failure)
     }
 
     /// Fetches all stores from the scheduler.
-    pub async fn stores(&self) -> Answer<Vec<StoreInfo>> {
+    pub async fn stores(&self) -> CallResult<Vec<StoreInfo>> {
         self.client.stores().await.map_err(failure)
     }
 
@@ -86,17 +86,17 @@ impl Tinykv {
     }
 
     /// Fetches the scheduler members.
-    pub async fn members(&self) -> Answer<Vec<MemberInfo>> {
+    pub async fn members(&self) -> CallResult<Vec<MemberInfo>> {
         self.client.members().await.map_err(failure)
     }
 
     /// Fetches the ids of the scheduler members that are still learners.
-    pub async fn learning_members(&self) -> Answer<Vec<u64>> {
-        self.client.learning_members().await.map_err(failure)
+    pub async fn learner_members(&self) -> CallResult<Vec<u64>> {
+        self.client.learner_members().await.map_err(failure)
     }
 
     /// Removes a scheduler member.
-    pub async fn remove_member(&self, id: u64) -> Answer<()> {
+    pub async fn remove_member(&self, id: u64) -> CallResult<()> {
         self.client.remove_member(id).await.map_err(failure)
     }
 }
@@ -110,20 +110,20 @@ fn failure(error: client::Error) -> Failure {
     match error.kind() {
         Kind::Undetermined | Kind::Bug => Failure::Unknown(text),
         Kind::Conflict => Failure::Conflict(text),
-        Kind::Unavailable | Kind::Refused => Failure::Refused(text),
+        Kind::Unavailable | Kind::Refused => Failure::Rejected(text),
     }
 }
 
 impl Kv for Tinykv {
-    async fn get(&self, key: Bytes) -> Answer<Option<Bytes>> {
+    async fn get(&self, key: Bytes) -> CallResult<Option<Bytes>> {
         self.raw.get(key).await.map_err(failure)
     }
 
-    async fn put(&self, key: Bytes, value: Bytes) -> Answer<()> {
+    async fn put(&self, key: Bytes, value: Bytes) -> CallResult<()> {
         self.raw.put(key, value).await.map_err(failure)
     }
 
-    async fn delete(&self, key: Bytes) -> Answer<()> {
+    async fn delete(&self, key: Bytes) -> CallResult<()> {
         self.raw.delete(key).await.map_err(failure)
     }
 
@@ -132,32 +132,32 @@ impl Kv for Tinykv {
         key: Bytes,
         previous: Option<Bytes>,
         value: Bytes,
-    ) -> Answer<Swapped> {
+    ) -> CallResult<Swapped> {
         let (done, previous) =
             self.raw.compare_and_swap(key, previous, Some(value), None).await.map_err(failure)?;
         Ok(Swapped { done, previous })
     }
 
-    async fn scan(&self, start: Bytes, limit: u32) -> Answer<Vec<(Bytes, Bytes)>> {
+    async fn scan(&self, start: Bytes, limit: u32) -> CallResult<Vec<(Bytes, Bytes)>> {
         let range = KeyRange { start, end: Bytes::new() };
         let pairs = self.raw.scan(range, limit as usize).await.map_err(failure)?;
         Ok(pairs.into_iter().map(|pair| (pair.key, pair.value)).collect())
     }
 
-    async fn timestamp(&self) -> Answer<u64> {
+    async fn timestamp(&self) -> CallResult<u64> {
         Ok(self.client.timestamp().await.map_err(failure)?.0)
     }
 
-    async fn id(&self) -> Answer<u64> {
-        let answer = self.scheduler.alloc_id(AllocIdRequest::default()).await;
-        answer.map(|answer| answer.id).map_err(failure)
+    async fn id(&self) -> CallResult<u64> {
+        let response = self.scheduler.alloc_id(AllocIdRequest::default()).await;
+        response.map(|response| response.id).map_err(failure)
     }
 }
 
 impl Txns for Tinykv {
     type Txn = client::Transaction;
 
-    async fn begin(&self, locking: Locking, mode: CommitMode) -> Answer<client::Transaction> {
+    async fn begin(&self, locking: Locking, mode: CommitMode) -> CallResult<client::Transaction> {
         let txns = self.client.txn().with_commit_mode(mode);
         match locking {
             Locking::Optimistic => txns.begin().await,
@@ -166,17 +166,21 @@ impl Txns for Tinykv {
         .map_err(failure)
     }
 
-    async fn look(&self, keys: &[Bytes], how: Look) -> Answer<(u64, Vec<Option<Bytes>>)> {
+    async fn read_snapshot(
+        &self,
+        keys: &[Bytes],
+        how: ReadMethod,
+    ) -> CallResult<(u64, Vec<Option<Bytes>>)> {
         let ts = self.client.timestamp().await.map_err(failure)?;
         let snapshot = self.client.txn().snapshot(ts);
         let mut found: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         let pairs = match (how, keys) {
-            (Look::Scan, [first, .., last]) => {
+            (ReadMethod::Scan, [first, .., last]) => {
                 let end = [&last[..], b"\0"].concat();
                 let range = KeyRange { start: first.clone(), end: end.into() };
                 snapshot.scan(range, keys.len() + 1).await.map_err(failure)?
             }
-            (Look::Gets, _) => {
+            (ReadMethod::Gets, _) => {
                 for key in keys {
                     let value = snapshot.get(key.clone()).await.map_err(failure)?;
                     found.extend(value.map(|value| (key.clone(), value)));
@@ -189,7 +193,7 @@ impl Txns for Tinykv {
         Ok((ts.0, keys.iter().map(|key| found.remove(key)).collect()))
     }
 
-    async fn let_go(&self, safe_point: u64) -> Answer<()> {
+    async fn advance_safe_point(&self, safe_point: u64) -> CallResult<()> {
         let request = UpdateGcSafePointRequest { header: None, safe_point };
         self.scheduler.update_gc_safe_point(request).await.map(drop).map_err(failure)
     }
@@ -200,19 +204,19 @@ impl Txn for client::Transaction {
         client::Transaction::start_ts(self).0
     }
 
-    async fn get(&self, key: Bytes) -> Answer<Option<Bytes>> {
+    async fn get(&self, key: Bytes) -> CallResult<Option<Bytes>> {
         client::Transaction::get(self, key).await.map_err(failure)
     }
 
-    async fn get_for_update(&mut self, key: Bytes) -> Answer<Option<Bytes>> {
+    async fn get_for_update(&mut self, key: Bytes) -> CallResult<Option<Bytes>> {
         client::Transaction::get_for_update(self, key).await.map_err(failure)
     }
 
-    async fn put(&mut self, key: Bytes, value: Bytes) -> Answer<()> {
+    async fn put(&mut self, key: Bytes, value: Bytes) -> CallResult<()> {
         client::Transaction::put(self, key, value).await.map_err(failure)
     }
 
-    async fn commit(self) -> Answer<Option<u64>> {
+    async fn commit(self) -> CallResult<Option<u64>> {
         let committed = client::Transaction::commit(self).await.map_err(failure)?;
         Ok(committed.map(|ts| ts.0))
     }

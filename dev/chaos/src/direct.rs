@@ -26,8 +26,8 @@ use types::{Peer, Region};
 use crate::{
     cluster::NodeId,
     history::Recorder,
-    kv::{Answer, Failure, Kv},
-    load::{draw_key, hot_key},
+    kv::{CallResult, Failure, Kv},
+    load::{hot_key, pick_key},
     txn_history::{self, KEYS, TxnRecorder},
 };
 
@@ -58,7 +58,7 @@ impl Regions {
     }
 
     /// Returns the cached region that contains the user key `key` under `layout`.
-    pub fn of(&self, layout: KeyLayout, key: &Bytes) -> Option<Region> {
+    pub fn locate(&self, layout: KeyLayout, key: &Bytes) -> Option<Region> {
         let key = &layout.region_key(&layout.request_key(key.clone()));
         let regions = self.0.lock().expect("mutex poisoned");
         let covers = |region: &&Region| {
@@ -106,22 +106,23 @@ impl Direct {
         key: Bytes,
         read_as: ReadAs,
         timeout: Duration,
-    ) -> Answer<Option<Bytes>> {
+    ) -> CallResult<Option<Bytes>> {
         let mut request = tonic::Request::new(kvrpcpb::RawGetRequest {
             context: Some(self.context(region, RAW, read_as)?),
             key: RAW.request_key(key),
             ..kvrpcpb::RawGetRequest::default()
         });
         request.set_timeout(timeout);
-        let answer = self.client.clone().raw_get(request).await;
-        let answer = answer.map_err(|status| Failure::Unknown(status.to_string()))?.into_inner();
-        if let Some(error) = answer.region_error {
-            return Err(Failure::Refused(error.message));
+        let response = self.client.clone().raw_get(request).await;
+        let response =
+            response.map_err(|status| Failure::Unknown(status.to_string()))?.into_inner();
+        if let Some(error) = response.region_error {
+            return Err(Failure::Rejected(error.message));
         }
-        if !answer.error.is_empty() {
-            return Err(Failure::Refused(answer.error));
+        if !response.error.is_empty() {
+            return Err(Failure::Rejected(response.error));
         }
-        Ok((!answer.not_found).then_some(answer.value))
+        Ok((!response.not_found).then_some(response.value))
     }
 
     /// Reads the transactional `key` at `ts` from this store only, as a leader read.
@@ -134,7 +135,7 @@ impl Direct {
         key: Bytes,
         ts: u64,
         timeout: Duration,
-    ) -> Answer<Option<Bytes>> {
+    ) -> CallResult<Option<Bytes>> {
         let mut request = tonic::Request::new(kvrpcpb::GetRequest {
             context: Some(self.context(region, TXN, ReadAs::Leader)?),
             key: TXN.request_key(key),
@@ -142,15 +143,16 @@ impl Direct {
             ..kvrpcpb::GetRequest::default()
         });
         request.set_timeout(timeout);
-        let answer = self.client.clone().kv_get(request).await;
-        let answer = answer.map_err(|status| Failure::Unknown(status.to_string()))?.into_inner();
-        if let Some(error) = answer.region_error {
-            return Err(Failure::Refused(error.message));
+        let response = self.client.clone().kv_get(request).await;
+        let response =
+            response.map_err(|status| Failure::Unknown(status.to_string()))?.into_inner();
+        if let Some(error) = response.region_error {
+            return Err(Failure::Rejected(error.message));
         }
-        if let Some(error) = answer.error {
-            return Err(Failure::Refused(format!("{error:?}")));
+        if let Some(error) = response.error {
+            return Err(Failure::Rejected(format!("{error:?}")));
         }
-        Ok((!answer.not_found).then_some(answer.value))
+        Ok((!response.not_found).then_some(response.value))
     }
 
     /// Builds the request context for this store's peer of `region`.
@@ -162,9 +164,9 @@ impl Direct {
         region: &Region,
         layout: KeyLayout,
         read_as: ReadAs,
-    ) -> Answer<kvrpcpb::Context> {
+    ) -> CallResult<kvrpcpb::Context> {
         let Some(peer) = region.peers.iter().find(|peer| peer.store_id.0 == self.id) else {
-            return Err(Failure::Refused("the region has no peer on this store".into()));
+            return Err(Failure::Rejected("the region has no peer on this store".into()));
         };
         Ok(kvrpcpb::Context {
             region_id: region.id.0,
@@ -172,7 +174,7 @@ impl Direct {
                 conf_ver: region.epoch.conf_ver,
                 version: region.epoch.version,
             }),
-            peer: Some(wire(*peer)),
+            peer: Some(peer_to_proto(*peer)),
             replica_read: read_as == ReadAs::Replica,
             api_version: kvrpcpb::ApiVersion::V2.into(),
             keyspace: layout.keyspace().map(kvrpcpb::context::Keyspace::KeyspaceId),
@@ -181,15 +183,15 @@ impl Direct {
     }
 }
 
-fn wire(peer: Peer) -> metapb::Peer {
+fn peer_to_proto(peer: Peer) -> metapb::Peer {
     metapb::Peer { id: peer.id.0, store_id: peer.store_id.0, ..metapb::Peer::default() }
 }
 
 /// The interval between reads to each store.
-const READ_EVERY: Duration = Duration::from_millis(25);
+const READ_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The maximum number of in-flight reads per store. This covers a pause of about three seconds.
-const UNDER_WAY_MAX: usize = 128;
+const IN_FLIGHT_MAX: usize = 128;
 
 /// The read timeout, which is longer than any injected pause.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
@@ -210,20 +212,20 @@ impl Readers {
         recorder: &Recorder,
         txns: &TxnRecorder,
         clock: &K,
-        who: u16,
+        task_id: u16,
         seed: u64,
     ) -> Readers {
         let (stop, stopped) = watch::channel(false);
         let mut seeds = fastrand::Rng::with_seed(seed);
         let mut tasks = JoinSet::new();
-        for (store, who) in stores.iter().zip(who..) {
+        for (store, task_id) in stores.iter().zip(task_id..) {
             let reader = Reader {
                 store: store.clone(),
                 regions: regions.clone(),
                 recorder: recorder.clone(),
                 txns: txns.clone(),
                 clock: clock.clone(),
-                who,
+                task_id,
             };
             tasks.spawn(reader.run(seeds.fork(), stopped.clone()));
         }
@@ -233,11 +235,11 @@ impl Readers {
     /// Stops the readers and returns the number of successful reads.
     pub async fn stop(mut self) -> u64 {
         self.stop.send_replace(true);
-        let mut answered = 0;
+        let mut completed = 0;
         while let Some(done) = self.tasks.join_next().await {
-            answered += done.expect("reader task panicked");
+            completed += done.expect("reader task panicked");
         }
-        answered
+        completed
     }
 }
 
@@ -248,28 +250,28 @@ struct Reader<K> {
     recorder: Recorder,
     txns: TxnRecorder,
     clock: K,
-    who: u16,
+    task_id: u16,
 }
 
 impl<K: Kv> Reader<K> {
     async fn run(self, mut rng: fastrand::Rng, mut stopped: watch::Receiver<bool>) -> u64 {
-        let room = Arc::new(Semaphore::new(UNDER_WAY_MAX));
+        let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
         let mut reads: JoinSet<bool> = JoinSet::new();
-        let mut answered = 0;
-        let mut every = tokio::time::interval(READ_EVERY);
+        let mut completed = 0;
+        let mut interval = tokio::time::interval(READ_INTERVAL);
         loop {
             tokio::select! {
                 biased;
-                _ = stopped.wait_for(|stopped| *stopped) => return answered,
-                Some(done) = reads.join_next() => answered += u64::from(done.is_ok_and(|ok| ok)),
-                _ = every.tick() => {
-                    let Ok(permit) = Arc::clone(&room).try_acquire_owned() else { continue };
+                _ = stopped.wait_for(|stopped| *stopped) => return completed,
+                Some(done) = reads.join_next() => completed += u64::from(done.is_ok_and(|ok| ok)),
+                _ = interval.tick() => {
+                    let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
                     let reader = self.clone();
                     if rng.u32(0..3) == 0 {
                         let number = rng.u32(0..KEYS);
                         reads.spawn(async move {
                             let _permit = permit;
-                            reader.read_now(number).await
+                            reader.read_txn(number).await
                         });
                         continue;
                     }
@@ -277,7 +279,7 @@ impl<K: Kv> Reader<K> {
                     // Leader reads use hot keys, which change often enough to expose a stale read.
                     let key = match read_as {
                         ReadAs::Leader => hot_key(&mut rng),
-                        ReadAs::Replica => draw_key(&mut rng),
+                        ReadAs::Replica => pick_key(&mut rng),
                     };
                     reads.spawn(async move {
                         let _permit = permit;
@@ -289,12 +291,12 @@ impl<K: Kv> Reader<K> {
     }
 
     /// Reads a transactional key at a fresh timestamp. Returns true if the read succeeded.
-    async fn read_now(&self, number: Key) -> bool {
+    async fn read_txn(&self, number: Key) -> bool {
         let newest = self.txns.newest_commit();
         let Ok(ts) = self.clock.timestamp().await else { return false };
         self.txns.timestamp(newest, ts);
         let key = txn_history::key(number);
-        let Some(region) = self.regions.of(TXN, &key) else { return false };
+        let Some(region) = self.regions.locate(TXN, &key) else { return false };
         match self.store.get_at(&region, key, ts, READ_TIMEOUT).await {
             Ok(found) => self.txns.read(ts, number, found.as_deref()).is_some(),
             Err(_) => false,
@@ -302,12 +304,12 @@ impl<K: Kv> Reader<K> {
     }
 
     async fn read(&self, key: Bytes, read_as: ReadAs) -> bool {
-        let Some(region) = self.regions.of(RAW, &key) else { return false };
-        let begun = self.recorder.begin(self.who, &key, Action::Read);
+        let Some(region) = self.regions.locate(RAW, &key) else { return false };
+        let invocation = self.recorder.begin(self.task_id, &key, Action::Read);
         match self.store.get(&region, key, read_as, READ_TIMEOUT).await {
-            Ok(found) => self.recorder.read(begun, found.as_deref()).is_some(),
+            Ok(found) => self.recorder.read(invocation, found.as_deref()).is_some(),
             Err(failure) => {
-                self.recorder.failed(begun, &failure);
+                self.recorder.failed(invocation, &failure);
                 false
             }
         }

@@ -35,12 +35,12 @@ const SEARCH_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/b
 ///
 /// # Errors
 /// Returns a description of the missing prerequisite.
-pub fn allowed() -> Result<(), String> {
+pub fn check_supported() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("needs root (loop devices and mounts)".into());
     }
     for (program, package) in PROGRAMS {
-        let found = SEARCH_PATH.split(':').any(|folder| Path::new(folder).join(program).exists());
+        let found = SEARCH_PATH.split(':').any(|bin_dir| Path::new(bin_dir).join(program).exists());
         if !found {
             return Err(format!("needs {program} (Debian package {package})"));
         }
@@ -84,9 +84,13 @@ impl LoopDisk {
         let mount = dir.join("disk");
         fs::create_dir_all(&mount)?;
         let device = PathBuf::from(run(&["losetup", "--find", "--show"], &[&image])?.trim());
-        ensure!(device.starts_with("/dev"), "losetup returned an invalid device: {}", device.display());
+        ensure!(
+            device.starts_with("/dev"),
+            "losetup returned an invalid device: {}",
+            device.display()
+        );
         let mut disk = LoopDisk { device, mount, mounted: false };
-        disk.mount_it()?;
+        disk.mount_device()?;
         Ok(disk)
     }
 
@@ -115,7 +119,7 @@ impl LoopDisk {
     pub fn remount(&mut self) -> anyhow::Result<()> {
         run(&["umount"], &[&self.mount])?;
         self.mounted = false;
-        self.mount_it()
+        self.mount_device()
     }
 
     /// Returns the bytes available to unprivileged users.
@@ -123,11 +127,11 @@ impl LoopDisk {
     /// # Errors
     /// Returns an error if `statvfs` fails.
     pub fn free_bytes(&self) -> anyhow::Result<u64> {
-        let facts = rustix::fs::statvfs(&self.mount)?;
-        Ok(facts.f_bavail * facts.f_frsize)
+        let stats = rustix::fs::statvfs(&self.mount)?;
+        Ok(stats.f_bavail * stats.f_frsize)
     }
 
-    fn mount_it(&mut self) -> anyhow::Result<()> {
+    fn mount_device(&mut self) -> anyhow::Result<()> {
         run(&["mount", "-t", "ext4"], &[&self.device, &self.mount])?;
         self.mounted = true;
         Ok(())
@@ -149,15 +153,15 @@ impl Drop for LoopDisk {
 ///
 /// # Errors
 /// Returns any I/O error other than `ENOSPC`.
-pub fn fill(disk: &LoopDisk, path: &Path, left: u64) -> anyhow::Result<()> {
+pub fn fill(disk: &LoopDisk, path: &Path, remaining: u64) -> anyhow::Result<()> {
     let file = fs::File::create(path)?;
     let mut taken = 0;
     // Allocate in decreasing sizes, because a single file cannot use all of the reported free
     // space.
-    for piece in [16 << 20, 1 << 20, 64 << 10, 4 << 10] {
-        while left + piece <= disk.free_bytes()? {
-            match fallocate(&file, FallocateFlags::empty(), taken, piece) {
-                Ok(()) => taken += piece,
+    for step in [16 << 20, 1 << 20, 64 << 10, 4 << 10] {
+        while remaining + step <= disk.free_bytes()? {
+            match fallocate(&file, FallocateFlags::empty(), taken, step) {
+                Ok(()) => taken += step,
                 Err(rustix::io::Errno::NOSPC) => break,
                 Err(error) => return Err(error.into()),
             }
@@ -189,9 +193,9 @@ mod tests {
     /// Checks the premise of the power cut tests. Only fsynced data survives, and writes fail until
     /// the remount.
     #[test]
-    fn a_power_cut_keeps_what_was_synced_and_nothing_else() {
-        if let Err(why) = allowed() {
-            eprintln!("SKIPPED: {why}");
+    fn power_cut_keeps_only_fsynced_data() {
+        if let Err(reason) = check_supported() {
+            eprintln!("SKIPPED: {reason}");
             return;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -214,14 +218,14 @@ mod tests {
     }
 
     #[test]
-    fn only_its_own_file_system_is_ever_cut() {
+    fn power_cut_rejects_foreign_file_system() {
         let dir = tempfile::tempdir().unwrap();
         // Use a mount point that is not on the device, as if another process had unmounted the
         // disk.
         let disk =
             LoopDisk { device: "/dev/null".into(), mount: dir.path().into(), mounted: false };
-        let refusal = disk.cut_power().unwrap_err().to_string();
-        assert!(refusal.contains("is not on /dev/null"), "{refusal}");
+        let error = disk.cut_power().unwrap_err().to_string();
+        assert!(error.contains("is not on /dev/null"), "{error}");
         std::mem::forget(disk); // Skip `Drop`, because there is no loop device to detach.
     }
 }

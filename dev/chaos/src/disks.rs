@@ -6,11 +6,11 @@ use anyhow::Context;
 
 use crate::{
     cluster::{Cluster, NodeId},
-    disk::{LoopDisk, allowed, fill},
+    disk::{LoopDisk, check_supported, fill},
 };
 
 /// Free space on a nearly full disk: too little to accept writes, enough to shut down cleanly.
-const LEFT_BYTES: u64 = 12 << 20;
+const NEARLY_FULL_FREE_BYTES: u64 = 12 << 20;
 
 /// The loop disks of a cluster, by store.
 #[derive(Debug)]
@@ -23,11 +23,11 @@ impl Disks {
     /// # Errors
     /// Returns the reason if this machine cannot create loop disks.
     pub fn create(cluster: &mut Cluster, mib: u64) -> Result<Disks, String> {
-        allowed()?;
+        check_supported()?;
         let mut disks = BTreeMap::new();
         for node_id in cluster.stores() {
-            let folder = cluster.dir().join(node_id.to_string());
-            let disk = LoopDisk::create(&folder, mib).map_err(|error| format!("{error:#}"))?;
+            let dir = cluster.dir().join(node_id.to_string());
+            let disk = LoopDisk::create(&dir, mib).map_err(|error| format!("{error:#}"))?;
             cluster.node_mut(node_id).data = disk.path().join("data");
             disks.insert(node_id, disk);
         }
@@ -55,9 +55,9 @@ impl Disks {
     ///
     /// # Errors
     /// Returns any I/O error other than `ENOSPC`.
-    pub fn fill(&mut self, node_id: NodeId, to_the_last_byte: bool) -> anyhow::Result<()> {
+    pub fn fill(&mut self, node_id: NodeId, completely: bool) -> anyhow::Result<()> {
         let filler = self.filler(node_id)?;
-        fill(self.disk(node_id)?, &filler, if to_the_last_byte { 0 } else { LEFT_BYTES })
+        fill(self.disk(node_id)?, &filler, if completely { 0 } else { NEARLY_FULL_FREE_BYTES })
     }
 
     /// Removes the filler file. The removal is fsynced, because a later power cut would otherwise

@@ -26,12 +26,12 @@ use crate::{
 };
 
 /// The maximum number of failing keys whose full history is dumped.
-const KEYS_WRITTEN_OUT_MAX: usize = 3;
+const DUMPED_KEYS_MAX: usize = 3;
 
 /// A handle to an invoked operation, used to record its completion.
 #[derive(Debug)]
 #[must_use = "the operation's outcome must be recorded"]
-pub struct Begun {
+pub struct Invocation {
     key: Bytes,
     number: usize,
     power: Power,
@@ -39,15 +39,15 @@ pub struct Begun {
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    Open,
-    Answered { end: u64, seen: Seen },
-    Refused,
+    Pending,
+    Completed { end: u64, seen: Seen },
+    Rejected,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Record {
     /// The workload task or direct reader that invoked the operation.
-    who: u16,
+    task_id: u16,
     action: Action,
     begin: u64,
     state: State,
@@ -55,13 +55,13 @@ struct Record {
 
 #[derive(Debug, Default)]
 struct Records {
-    last_moment: u64,
+    last_time: u64,
     last_value: u64,
     keys: BTreeMap<Bytes, Vec<Record>>,
     counts: Counts,
     power: Power,
     /// The accumulated results of all checkpoints.
-    judgement: Judgement,
+    result: RawCheckResult,
 }
 
 /// The state of a single store's disk during a power cut.
@@ -93,15 +93,15 @@ pub struct Counts {
 
 /// The results of the lost-write and linearizability checkers.
 #[derive(Clone, Debug, Default)]
-pub struct Judgement {
+pub struct RawCheckResult {
     /// The number of keys that lost an acknowledged write.
     pub lost: u64,
     /// The number of keys whose history is not linearizable.
-    pub unexplained: u64,
+    pub nonlinearizable: u64,
     /// A description of each violation.
     pub violations: Vec<String>,
     /// The histories of the first few failing keys, one operation per line.
-    pub written_out: String,
+    pub dump: String,
 }
 
 /// Records raw operations. Clones share the same history.
@@ -123,10 +123,10 @@ impl Recorder {
         self.records.lock().expect("history mutex poisoned")
     }
 
-    fn moment(&self, records: &mut Records) -> u64 {
+    fn next_time(&self, records: &mut Records) -> u64 {
         let now = u64::try_from(self.begin.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        records.last_moment = now.max(records.last_moment + 1);
-        records.last_moment
+        records.last_time = now.max(records.last_time + 1);
+        records.last_time
     }
 
     /// Returns a unique sequence number for the value of a write.
@@ -137,40 +137,41 @@ impl Recorder {
     }
 
     /// Records that the task `task_id` is about to invoke `action` on `key`.
-    pub fn begin(&self, who: u16, key: &Bytes, action: Action) -> Begun {
+    pub fn begin(&self, task_id: u16, key: &Bytes, action: Action) -> Invocation {
         let mut records = self.records();
-        let begin = self.moment(&mut records);
+        let begin = self.next_time(&mut records);
         records.counts.operations += 1;
         records.counts.unknown += 1;
-        let of_key = records.keys.entry(key.clone()).or_default();
-        let number = of_key.len();
-        of_key.push(Record { who, action, begin, state: State::Open });
-        Begun { key: key.clone(), number, power: records.power }
+        let ops = records.keys.entry(key.clone()).or_default();
+        let number = ops.len();
+        ops.push(Record { task_id, action, begin, state: State::Pending });
+        Invocation { key: key.clone(), number, power: records.power }
     }
 
     /// Records a successful completion. `seen` is the previous content of the key, if the response
     /// revealed it.
-    pub fn answered(&self, begun: Begun, seen: Seen) {
+    pub fn completed(&self, invocation: Invocation, seen: Seen) {
         let mut records = self.records();
         if records.power != Power::On {
-            let has_written = match records.keys[&begun.key][begun.number].action {
+            let has_written = match records.keys[&invocation.key][invocation.number].action {
                 Action::Read => false,
                 Action::Put(_) | Action::Delete => true,
                 Action::Swap { expected, .. } => seen == Seen::Was(expected),
             };
-            if has_written && begun.power == Power::Off {
-                let key = begun.key;
+            if has_written && invocation.power == Power::Off {
+                let key = invocation.key;
                 self.report(format!(
                     "a write to {key:?} was sent after the power cut, but was acknowledged"
                 ));
             }
             return;
         }
-        let end = self.moment(&mut records);
+        let end = self.next_time(&mut records);
         records.counts.unknown -= 1;
-        let of_key = records.keys.get_mut(&begun.key).expect("invoked key should be in the history");
-        let record = &mut of_key[begun.number];
-        record.state = State::Answered { end, seen };
+        let ops =
+            records.keys.get_mut(&invocation.key).expect("invoked key should be in the history");
+        let record = &mut ops[invocation.number];
+        record.state = State::Completed { end, seen };
         match record.action {
             Action::Read => records.counts.reads += 1,
             _ => records.counts.acknowledged_writes += 1,
@@ -179,26 +180,29 @@ impl Recorder {
 
     /// Records a completed read and returns the decoded content. Returns `None` if the value is
     /// corrupt.
-    pub fn read(&self, begun: Begun, found: Option<&[u8]>) -> Option<Content> {
-        let held = self.held(&begun.key, found)?;
-        self.answered(begun, Seen::Was(held));
-        Some(held)
+    pub fn read(&self, invocation: Invocation, found: Option<&[u8]>) -> Option<Content> {
+        let content = self.decode_value(&invocation.key, found)?;
+        self.completed(invocation, Seen::Was(content));
+        Some(content)
     }
 
     /// Records a failure. The operation stays indeterminate unless the failure is definite.
-    pub fn failed(&self, begun: Begun, failure: &Failure) {
-        if failure.is_certain() {
+    pub fn failed(&self, invocation: Invocation, failure: &Failure) {
+        if failure.is_definite() {
             let mut records = self.records();
             records.counts.unknown -= 1;
             records.counts.refused += 1;
-            let of_key = records.keys.get_mut(&begun.key).expect("invoked key should be in the history");
-            of_key[begun.number].state = State::Refused;
+            let ops = records
+                .keys
+                .get_mut(&invocation.key)
+                .expect("invoked key should be in the history");
+            ops[invocation.number].state = State::Rejected;
         }
     }
 
     /// Decodes a value that was read. Reports a violation and returns `None` if no write could have
     /// produced it.
-    pub fn held(&self, key: &Bytes, found: Option<&[u8]>) -> Option<Content> {
+    pub fn decode_value(&self, key: &Bytes, found: Option<&[u8]>) -> Option<Content> {
         decode(key, found).map_err(|violation| self.monitor.report(violation)).ok()
     }
 
@@ -208,8 +212,8 @@ impl Recorder {
     }
 
     /// Reports a violation to the monitor.
-    pub fn report(&self, what: String) {
-        self.monitor.report(Violation::Misbehaved(what));
+    pub fn report(&self, message: String) {
+        self.monitor.report(Violation::Other(message));
     }
 
     /// Returns the current operation counts.
@@ -229,55 +233,55 @@ impl Recorder {
 
     /// Returns true if `key` has an indeterminate write.
     pub fn has_pending_write(&self, key: &Bytes) -> bool {
-        let is_pending = |r: &Record| matches!(r.state, State::Open) && r.action != Action::Read;
+        let is_pending = |r: &Record| matches!(r.state, State::Pending) && r.action != Action::Read;
         self.records().keys.get(key).is_some_and(|records| records.iter().any(is_pending))
     }
 
-    /// Checks the history so far and restarts it from `last`, the contents read back after a crash of the only store.
+    /// Checks the history so far and restarts it from `last`, the contents read back after a crash
+    /// of the only store.
     ///
     /// A pending write that the crash dropped must not appear later. No operation may be in flight.
     pub fn checkpoint(&self, last: &BTreeMap<Bytes, Content>) {
-        let judgement = self.judge(last);
+        let result = self.check(last);
         let mut records = self.records();
-        records.judgement = judgement;
-        let (begin, end) = (self.moment(&mut records), self.moment(&mut records));
-        let state = State::Answered { end, seen: Seen::Nothing };
-        for (key, of_key) in &mut records.keys {
+        records.result = result;
+        let (begin, end) = (self.next_time(&mut records), self.next_time(&mut records));
+        let state = State::Completed { end, seen: Seen::Nothing };
+        for (key, ops) in &mut records.keys {
             let value = last.get(key).copied().flatten();
             let put =
-                value.map(|value| Record { who: 0, action: Action::Put(value), begin, state });
-            *of_key = Vec::from_iter(put);
+                value.map(|value| Record { task_id: 0, action: Action::Put(value), begin, state });
+            *ops = Vec::from_iter(put);
         }
     }
 
     /// Runs the checkers on every key. `last` holds the final read of each key.
-    pub fn judge(&self, last: &BTreeMap<Bytes, Content>) -> Judgement {
+    pub fn check(&self, last: &BTreeMap<Bytes, Content>) -> RawCheckResult {
         let records = self.records();
-        let mut judgement = records.judgement.clone();
-        let mut written_out =
-            if judgement.written_out.is_empty() { 0 } else { KEYS_WRITTEN_OUT_MAX };
-        for (key, of_key) in &records.keys {
+        let mut result = records.result.clone();
+        let mut dumped_keys = if result.dump.is_empty() { 0 } else { DUMPED_KEYS_MAX };
+        for (key, ops) in &records.keys {
             let name = String::from_utf8_lossy(key);
-            let history = history(of_key);
-            let mut is_good = true;
+            let history = history(ops);
+            let mut is_valid = true;
             if let Some(last) = last.get(key)
                 && let Err(violation) = history.check_lost(*last)
             {
-                judgement.lost += 1;
-                judgement.violations.push(format!("{name}: {violation}"));
-                is_good = false;
+                result.lost += 1;
+                result.violations.push(format!("{name}: {violation}"));
+                is_valid = false;
             }
             if let Err(violation) = history.check() {
-                judgement.unexplained += 1;
-                judgement.violations.push(format!("{name}: {violation}"));
-                is_good = false;
+                result.nonlinearizable += 1;
+                result.violations.push(format!("{name}: {violation}"));
+                is_valid = false;
             }
-            if !is_good && written_out < KEYS_WRITTEN_OUT_MAX {
-                written_out += 1;
-                write_out(&mut judgement.written_out, &name, of_key);
+            if !is_valid && dumped_keys < DUMPED_KEYS_MAX {
+                dumped_keys += 1;
+                dump_history(&mut result.dump, &name, ops);
             }
         }
-        judgement
+        result
     }
 }
 
@@ -286,22 +290,22 @@ fn history(records: &[Record]) -> History {
     for record in records {
         let operation: Operation = history.begin(record.action, record.begin);
         match record.state {
-            State::Open => {}
-            State::Answered { end, seen } => history.answered(operation, end, seen),
-            State::Refused => history.refused(operation),
+            State::Pending => {}
+            State::Completed { end, seen } => history.completed(operation, end, seen),
+            State::Rejected => history.rejected(operation),
         }
     }
     history
 }
 
-fn write_out(text: &mut String, key: &str, records: &[Record]) {
-    for Record { who, action, begin, state } in records {
+fn dump_history(text: &mut String, key: &str, records: &[Record]) {
+    for Record { task_id, action, begin, state } in records {
         let outcome = match state {
-            State::Open => "unknown".to_owned(),
-            State::Answered { end, seen } => format!("ok at {end}: {seen:?}"),
-            State::Refused => "fail".to_owned(),
+            State::Pending => "unknown".to_owned(),
+            State::Completed { end, seen } => format!("ok at {end}: {seen:?}"),
+            State::Rejected => "fail".to_owned(),
         };
-        let _ = writeln!(text, "{key} task {who} at {begin}: {action:?} -> {outcome}");
+        let _ = writeln!(text, "{key} task {task_id} at {begin}: {action:?} -> {outcome}");
     }
 }
 
@@ -317,68 +321,68 @@ mod tests {
 
     fn put(recorder: &Recorder) -> u64 {
         let value = recorder.new_value();
-        let begun = recorder.begin(0, &KEY, Action::Put(value));
-        recorder.answered(begun, Seen::Nothing);
+        let invocation = recorder.begin(0, &KEY, Action::Put(value));
+        recorder.completed(invocation, Seen::Nothing);
         value
     }
 
     fn read(recorder: &Recorder, value: u64) {
-        let begun = recorder.begin(1, &KEY, Action::Read);
-        recorder.read(begun, Some(&value_of(&KEY, value)));
+        let invocation = recorder.begin(1, &KEY, Action::Read);
+        recorder.read(invocation, Some(&value_of(&KEY, value)));
     }
 
     #[test]
-    fn an_honest_history_is_explained() {
+    fn valid_history_passes() {
         let recorder = recorder();
         let value = put(&recorder);
         read(&recorder, value);
-        let judgement = recorder.judge(&BTreeMap::from([(KEY, Some(value))]));
-        assert_eq!((judgement.lost, judgement.unexplained), (0, 0), "{judgement:?}");
+        let result = recorder.check(&BTreeMap::from([(KEY, Some(value))]));
+        assert_eq!((result.lost, result.nonlinearizable), (0, 0), "{result:?}");
         let counts = recorder.counts();
         assert_eq!((counts.operations, counts.acknowledged_writes, counts.reads), (2, 1, 1));
     }
 
     #[test]
-    fn a_stale_read_is_found() {
+    fn detects_stale_read() {
         let recorder = recorder();
         let old = put(&recorder);
         let new = put(&recorder);
         read(&recorder, old);
-        let judgement = recorder.judge(&BTreeMap::from([(KEY, Some(new))]));
-        assert_eq!((judgement.lost, judgement.unexplained), (0, 1), "{judgement:?}");
-        assert_eq!(judgement.written_out.lines().count(), 3, "{}", judgement.written_out);
+        let result = recorder.check(&BTreeMap::from([(KEY, Some(new))]));
+        assert_eq!((result.lost, result.nonlinearizable), (0, 1), "{result:?}");
+        assert_eq!(result.dump.lines().count(), 3, "{}", result.dump);
     }
 
     #[test]
-    fn a_lost_write_is_found() {
+    fn detects_lost_write() {
         let recorder = recorder();
         let old = put(&recorder);
         put(&recorder);
-        let judgement = recorder.judge(&BTreeMap::from([(KEY, Some(old))]));
-        assert_eq!((judgement.lost, judgement.unexplained), (1, 0), "{judgement:?}");
+        let result = recorder.check(&BTreeMap::from([(KEY, Some(old))]));
+        assert_eq!((result.lost, result.nonlinearizable), (1, 0), "{result:?}");
     }
 
     #[test]
-    fn what_was_not_answered_stays_open_and_what_was_refused_has_not_happened() {
+    fn indeterminate_write_may_apply_but_rejected_write_must_not() {
         let recorder = recorder();
         let first = put(&recorder);
         let open = recorder.new_value();
-        let begun = recorder.begin(0, &KEY, Action::Put(open));
-        recorder.failed(begun, &Failure::Unknown("no response".into()));
+        let invocation = recorder.begin(0, &KEY, Action::Put(open));
+        recorder.failed(invocation, &Failure::Unknown("no response".into()));
         read(&recorder, first);
         read(&recorder, open);
-        assert_eq!(recorder.judge(&BTreeMap::new()).unexplained, 0);
+        assert_eq!(recorder.check(&BTreeMap::new()).nonlinearizable, 0);
 
         let refused = recorder.new_value();
-        let begun = recorder.begin(0, &KEY, Action::Put(refused));
-        recorder.failed(begun, &Failure::Refused("unavailable".into()));
+        let invocation = recorder.begin(0, &KEY, Action::Put(refused));
+        recorder.failed(invocation, &Failure::Rejected("unavailable".into()));
         read(&recorder, refused);
-        assert_eq!(recorder.judge(&BTreeMap::new()).unexplained, 1);
+        assert_eq!(recorder.check(&BTreeMap::new()).nonlinearizable, 1);
         assert_eq!((recorder.counts().unknown, recorder.counts().refused), (1, 1));
     }
 
     #[test]
-    fn a_write_lost_in_a_crash_is_reported_once_even_if_it_is_overwritten_later() {
+    fn overwritten_lost_write_is_reported_once() {
         let recorder = recorder();
         let old = put(&recorder);
         put(&recorder);
@@ -386,11 +390,11 @@ mod tests {
             recorder.checkpoint(&BTreeMap::from([(KEY, Some(old))]));
         }
         let new = put(&recorder);
-        assert_eq!(recorder.judge(&BTreeMap::from([(KEY, Some(new))])).lost, 1);
+        assert_eq!(recorder.check(&BTreeMap::from([(KEY, Some(new))])).lost, 1);
     }
 
     #[test]
-    fn a_pending_write_that_a_crash_dropped_must_not_appear_later() {
+    fn write_dropped_by_crash_must_not_reappear() {
         let recorder = recorder();
         let first = put(&recorder);
         let pending = recorder.new_value();
@@ -398,18 +402,18 @@ mod tests {
         assert!(recorder.has_pending_write(&KEY));
         recorder.checkpoint(&BTreeMap::from([(KEY, Some(first))]));
         read(&recorder, first);
-        assert!(recorder.judge(&BTreeMap::new()).violations.is_empty());
+        assert!(recorder.check(&BTreeMap::new()).violations.is_empty());
         read(&recorder, pending);
-        assert_eq!(recorder.judge(&BTreeMap::new()).unexplained, 1);
+        assert_eq!(recorder.check(&BTreeMap::new()).nonlinearizable, 1);
     }
 
     #[test]
-    fn an_acknowledgement_is_ignored_during_a_power_cut_and_is_a_violation_after_it() {
+    fn ack_is_ignored_during_power_cut_and_violation_after() {
         let recorder = recorder();
         let first = put(&recorder);
         recorder.set_power(Power::Failing);
         put(&recorder);
-        assert_eq!(recorder.judge(&BTreeMap::from([(KEY, Some(first))])).lost, 0);
+        assert_eq!(recorder.check(&BTreeMap::from([(KEY, Some(first))])).lost, 0);
         assert_eq!(recorder.monitor.violations(), []);
         recorder.set_power(Power::Off);
         put(&recorder);
@@ -420,11 +424,11 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_nobody_wrote_are_a_violation() {
+    fn corrupt_value_is_a_violation() {
         let monitor = Monitor::default();
         let recorder = Recorder::new(monitor.clone());
-        let begun = recorder.begin(0, &KEY, Action::Read);
-        assert_eq!(recorder.read(begun, Some(b"rubbish")), None);
+        let invocation = recorder.begin(0, &KEY, Action::Read);
+        assert_eq!(recorder.read(invocation, Some(b"rubbish")), None);
         assert_eq!(monitor.violations().len(), 1);
     }
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 pub enum Failure {
     /// The call definitely had no effect. Holds the message, prefixed with the error code (such as
     /// `TK6002`) if there is one.
-    Refused(String),
+    Rejected(String),
     /// The call definitely had no effect because of a transaction conflict. Conflicts are expected,
     /// and a new transaction may succeed.
     Conflict(String),
@@ -24,7 +24,7 @@ pub enum Failure {
 
 impl Failure {
     /// Returns true if the call had no effect and never will.
-    pub fn is_certain(&self) -> bool {
+    pub fn is_definite(&self) -> bool {
         !matches!(self, Failure::Unknown(_))
     }
 }
@@ -32,15 +32,15 @@ impl Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Conflict(why) => write!(f, "conflict: {why}"),
-            Failure::Refused(why) => write!(f, "rejected: {why}"),
-            Failure::Unknown(why) => write!(f, "outcome unknown: {why}"),
+            Failure::Conflict(reason) => write!(f, "conflict: {reason}"),
+            Failure::Rejected(reason) => write!(f, "rejected: {reason}"),
+            Failure::Unknown(reason) => write!(f, "outcome unknown: {reason}"),
         }
     }
 }
 
 /// The result of a client call.
-pub type Answer<T> = Result<T, Failure>;
+pub type CallResult<T> = Result<T, Failure>;
 
 /// The response to a compare-and-swap.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,13 +54,13 @@ pub struct Swapped {
 /// A raw key-value client for one cluster. Clones share the connection.
 pub trait Kv: Clone + Send + Sync + 'static {
     /// Reads the value of `key`.
-    fn get(&self, key: Bytes) -> impl Future<Output = Answer<Option<Bytes>>> + Send;
+    fn get(&self, key: Bytes) -> impl Future<Output = CallResult<Option<Bytes>>> + Send;
 
     /// Writes `value` to `key`.
-    fn put(&self, key: Bytes, value: Bytes) -> impl Future<Output = Answer<()>> + Send;
+    fn put(&self, key: Bytes, value: Bytes) -> impl Future<Output = CallResult<()>> + Send;
 
     /// Deletes `key`.
-    fn delete(&self, key: Bytes) -> impl Future<Output = Answer<()>> + Send;
+    fn delete(&self, key: Bytes) -> impl Future<Output = CallResult<()>> + Send;
 
     /// Sets `key` to `value` if its current value is `previous`.
     fn compare_and_swap(
@@ -68,20 +68,20 @@ pub trait Kv: Clone + Send + Sync + 'static {
         key: Bytes,
         previous: Option<Bytes>,
         value: Bytes,
-    ) -> impl Future<Output = Answer<Swapped>> + Send;
+    ) -> impl Future<Output = CallResult<Swapped>> + Send;
 
     /// Returns up to `limit` pairs in key order, starting at `start`.
     fn scan(
         &self,
         start: Bytes,
         limit: u32,
-    ) -> impl Future<Output = Answer<Vec<(Bytes, Bytes)>>> + Send;
+    ) -> impl Future<Output = CallResult<Vec<(Bytes, Bytes)>>> + Send;
 
     /// Fetches a timestamp from the TSO.
-    fn timestamp(&self) -> impl Future<Output = Answer<u64>> + Send;
+    fn timestamp(&self) -> impl Future<Output = CallResult<u64>> + Send;
 
     /// Allocates a cluster-wide unique id.
-    fn id(&self) -> impl Future<Output = Answer<u64>> + Send;
+    fn id(&self) -> impl Future<Output = CallResult<u64>> + Send;
 }
 
 #[cfg(test)]
@@ -109,11 +109,11 @@ pub(crate) mod fake {
         /// Allocates duplicate ids.
         RepeatsIds,
         /// Always returns the same timestamp.
-        StopsTime,
+        RepeatsTimestamps,
         /// Omits the first key of every scan.
-        ScansBadly,
+        OmitsScanKeys,
         /// Reports every write as indeterminate, and applies half of them.
-        AnswersNothing,
+        IndeterminateWrites,
         /// Returns the previous value for every twentieth get.
         ReadsStale,
     }
@@ -141,14 +141,14 @@ pub(crate) mod fake {
             Fake { state: Arc::default(), fault }
         }
 
-        fn write(&self, key: Bytes, value: Option<Bytes>) -> Answer<()> {
+        fn write(&self, key: Bytes, value: Option<Bytes>) -> CallResult<()> {
             let mut state = self.state.lock().unwrap();
             state.calls += 1;
             state.deletes += u64::from(value.is_none());
             let dropped = match self.fault {
                 Fault::DropsPuts => value.is_some() && state.calls.is_multiple_of(100),
                 Fault::DropsDeletes => value.is_none() && state.deletes.is_multiple_of(10),
-                Fault::AnswersNothing => state.calls.is_multiple_of(2),
+                Fault::IndeterminateWrites => state.calls.is_multiple_of(2),
                 _ => false,
             };
             if !dropped {
@@ -159,7 +159,7 @@ pub(crate) mod fake {
                     None => state.data.remove(&key),
                 };
             }
-            if self.fault == Fault::AnswersNothing {
+            if self.fault == Fault::IndeterminateWrites {
                 Err(Failure::Unknown("injected failure".into()))
             } else {
                 Ok(())
@@ -168,7 +168,7 @@ pub(crate) mod fake {
     }
 
     impl Kv for Fake {
-        async fn get(&self, key: Bytes) -> Answer<Option<Bytes>> {
+        async fn get(&self, key: Bytes) -> CallResult<Option<Bytes>> {
             tokio::task::yield_now().await;
             let mut state = self.state.lock().unwrap();
             state.gets += 1;
@@ -178,12 +178,12 @@ pub(crate) mod fake {
             Ok(state.data.get(&key).cloned())
         }
 
-        async fn put(&self, key: Bytes, value: Bytes) -> Answer<()> {
+        async fn put(&self, key: Bytes, value: Bytes) -> CallResult<()> {
             tokio::task::yield_now().await;
             self.write(key, Some(value))
         }
 
-        async fn delete(&self, key: Bytes) -> Answer<()> {
+        async fn delete(&self, key: Bytes) -> CallResult<()> {
             tokio::task::yield_now().await;
             self.write(key, None)
         }
@@ -193,7 +193,7 @@ pub(crate) mod fake {
             key: Bytes,
             previous: Option<Bytes>,
             value: Bytes,
-        ) -> Answer<Swapped> {
+        ) -> CallResult<Swapped> {
             tokio::task::yield_now().await;
             let mut state = self.state.lock().unwrap();
             let found = state.data.get(&key).cloned();
@@ -209,20 +209,20 @@ pub(crate) mod fake {
             Ok(Swapped { done, previous: found })
         }
 
-        async fn scan(&self, start: Bytes, limit: u32) -> Answer<Vec<(Bytes, Bytes)>> {
+        async fn scan(&self, start: Bytes, limit: u32) -> CallResult<Vec<(Bytes, Bytes)>> {
             let state = self.state.lock().unwrap();
-            let skipped = usize::from(self.fault == Fault::ScansBadly);
+            let skipped = usize::from(self.fault == Fault::OmitsScanKeys);
             let pairs = state.data.range(start..).skip(skipped).take(limit as usize);
             Ok(pairs.map(|(key, value)| (key.clone(), value.clone())).collect())
         }
 
-        async fn timestamp(&self) -> Answer<u64> {
+        async fn timestamp(&self) -> CallResult<u64> {
             let mut state = self.state.lock().unwrap();
-            state.clock += u64::from(self.fault != Fault::StopsTime || state.clock == 0);
+            state.clock += u64::from(self.fault != Fault::RepeatsTimestamps || state.clock == 0);
             Ok(state.clock)
         }
 
-        async fn id(&self) -> Answer<u64> {
+        async fn id(&self) -> CallResult<u64> {
             let mut state = self.state.lock().unwrap();
             state.ids += 1;
             Ok(if self.fault == Fault::RepeatsIds { state.ids % 5 } else { state.ids })

@@ -17,7 +17,6 @@
 //! The harness uses only tinykv's public API, and tinykv does not link this crate.
 #![forbid(unsafe_code)]
 
-pub mod askers;
 pub mod cluster;
 mod connect;
 pub mod dial;
@@ -32,6 +31,7 @@ pub mod monitor;
 pub mod nemesis;
 pub mod network;
 mod one_store;
+pub mod pollers;
 pub mod probe;
 pub mod process;
 pub mod report;

@@ -12,7 +12,7 @@ use tokio::{sync::watch, task::JoinSet};
 
 use crate::{
     history::Recorder,
-    kv::{Answer, Failure, Kv},
+    kv::{CallResult, Failure, Kv},
     monitor::Monitor,
 };
 
@@ -32,7 +32,7 @@ pub struct Profile {
     /// The interval between id and timestamp requests.
     scheduler_interval: Duration,
     /// Picks the key of an operation.
-    draw_key: fn(&mut fastrand::Rng) -> Bytes,
+    pick_key: fn(&mut fastrand::Rng) -> Bytes,
 }
 
 impl Profile {
@@ -41,7 +41,7 @@ impl Profile {
         think_max: Duration::from_millis(24),
         after_failure: Duration::from_millis(10),
         scheduler_interval: Duration::from_millis(20),
-        draw_key,
+        pick_key,
     };
 
     /// Full speed over more keys, so that every fault of a single store interrupts a write.
@@ -49,7 +49,7 @@ impl Profile {
         think_max: Duration::ZERO,
         after_failure: Duration::from_millis(5),
         scheduler_interval: Duration::from_millis(1),
-        draw_key: |rng| if rng.u32(0..8) == 0 { hot_key(rng) } else { key(rng.u32(0..6 * KEYS)) },
+        pick_key: |rng| if rng.u32(0..8) == 0 { hot_key(rng) } else { key(rng.u32(0..6 * KEYS)) },
     };
 
     /// No pauses, for in-memory fakes.
@@ -83,41 +83,41 @@ impl Profile {
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     /// The number of indeterminate calls.
-    pub unanswered: u64,
+    pub indeterminate: u64,
     /// The number of rejected calls, excluding transaction conflicts.
-    pub refused: u64,
+    pub rejected: u64,
     /// The first few distinct error messages, for the report.
-    pub refusals: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 /// The maximum number of distinct error messages in a tally.
-const REFUSALS_MAX: usize = 3;
+const ERRORS_MAX: usize = 3;
 
 impl Tally {
     /// Merges another workload's tally into this one.
     pub fn add(&mut self, other: Tally) {
-        self.unanswered += other.unanswered;
-        self.refused += other.refused;
-        for refusal in other.refusals {
-            self.keep(refusal);
+        self.indeterminate += other.indeterminate;
+        self.rejected += other.rejected;
+        for error in other.errors {
+            self.add_error(error);
         }
     }
 
     /// Counts a failed call, unless the workload has been stopped.
-    pub(crate) fn take(&mut self, result: Answer<()>, stopped: &watch::Receiver<bool>) {
-        let (count, why) = match result {
+    pub(crate) fn record(&mut self, result: CallResult<()>, stopped: &watch::Receiver<bool>) {
+        let (count, reason) = match result {
             _ if *stopped.borrow() => return,
             Ok(()) | Err(Failure::Conflict(_)) => return,
-            Err(Failure::Refused(why)) => (&mut self.refused, why),
-            Err(Failure::Unknown(why)) => (&mut self.unanswered, why),
+            Err(Failure::Rejected(reason)) => (&mut self.rejected, reason),
+            Err(Failure::Unknown(reason)) => (&mut self.indeterminate, reason),
         };
         *count += 1;
-        self.keep(why);
+        self.add_error(reason);
     }
 
-    fn keep(&mut self, refusal: String) {
-        if self.refusals.len() < REFUSALS_MAX && !self.refusals.contains(&refusal) {
-            self.refusals.push(refusal);
+    fn add_error(&mut self, error: String) {
+        if self.errors.len() < ERRORS_MAX && !self.errors.contains(&error) {
+            self.errors.push(error);
         }
     }
 }
@@ -125,11 +125,11 @@ impl Tally {
 /// Awaits `call`. If the workload is stopped first, the call is abandoned as indeterminate.
 async fn until_stopped<T>(
     stopped: &mut watch::Receiver<bool>,
-    call: impl Future<Output = Answer<T>>,
-) -> Answer<T> {
+    call: impl Future<Output = CallResult<T>>,
+) -> CallResult<T> {
     tokio::select! {
         biased;
-        answer = call => answer,
+        result = call => result,
         _ = stopped.wait_for(|stopped| *stopped) => Err(Failure::Unknown("the workload was stopped".into())),
     }
 }
@@ -146,7 +146,7 @@ async fn poll_scheduler(
         let timestamp = until_stopped(&mut stopped, monitor.timestamp(kv.timestamp())).await;
         let id = until_stopped(&mut stopped, monitor.id(kv.id())).await;
         for response in [timestamp, id] {
-            tally.take(response.map(drop), &stopped);
+            tally.record(response.map(drop), &stopped);
         }
         let _ = tokio::time::timeout(interval, stopped.wait_for(|stopped| *stopped)).await;
     }
@@ -159,7 +159,7 @@ pub fn key(number: u32) -> Bytes {
 }
 
 /// Picks a hot key with probability 0.5, and otherwise a uniformly random key.
-pub fn draw_key(rng: &mut fastrand::Rng) -> Bytes {
+pub fn pick_key(rng: &mut fastrand::Rng) -> Bytes {
     // The hot keys are evenly spaced, so that they fall into different regions.
     if rng.bool() { hot_key(rng) } else { key(rng.u32(0..KEYS)) }
 }
@@ -190,18 +190,18 @@ impl RawLoad {
         let (stop, stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
         let mut seeds = fastrand::Rng::with_seed(seed);
-        let mut who = 0;
+        let mut task_id = 0;
         for client in clients {
             for _ in 0..tasks_per_client {
                 let task = Task {
                     kv: client.clone(),
-                    who,
+                    task_id,
                     profile,
                     recorder: recorder.clone(),
                     rng: seeds.fork(),
                     stopped: stopped.clone(),
                 };
-                who += 1;
+                task_id += 1;
                 tasks.spawn(task.run());
             }
         }
@@ -230,7 +230,7 @@ impl RawLoad {
 
 struct Task<K> {
     kv: K,
-    who: u16,
+    task_id: u16,
     profile: Profile,
     recorder: Recorder,
     rng: fastrand::Rng,
@@ -241,7 +241,7 @@ impl<K: Kv> Task<K> {
     async fn run(mut self) -> Tally {
         let mut tally = Tally::default();
         while !*self.stopped.borrow() {
-            let key = (self.profile.draw_key)(&mut self.rng);
+            let key = (self.profile.pick_key)(&mut self.rng);
             let result = match self.rng.u32(0..100) {
                 0..35 => self.put(key).await,
                 35..45 => self.delete(key).await,
@@ -249,71 +249,73 @@ impl<K: Kv> Task<K> {
                 _ => self.read(key).await.map(|_| ()),
             };
             let has_failed = result.is_err();
-            tally.take(result, &self.stopped);
+            tally.record(result, &self.stopped);
             self.profile.pause(&mut self.rng, &mut self.stopped, has_failed).await;
         }
         tally
     }
 
-    async fn read(&mut self, key: Bytes) -> Answer<Option<Content>> {
-        let begun = self.recorder.begin(self.who, &key, Action::Read);
+    async fn read(&mut self, key: Bytes) -> CallResult<Option<Content>> {
+        let invocation = self.recorder.begin(self.task_id, &key, Action::Read);
         match until_stopped(&mut self.stopped, self.kv.get(key)).await {
-            Ok(found) => Ok(self.recorder.read(begun, found.as_deref())),
+            Ok(found) => Ok(self.recorder.read(invocation, found.as_deref())),
             Err(failure) => {
-                self.recorder.failed(begun, &failure);
+                self.recorder.failed(invocation, &failure);
                 Err(failure)
             }
         }
     }
 
-    async fn put(&mut self, key: Bytes) -> Answer<()> {
+    async fn put(&mut self, key: Bytes) -> CallResult<()> {
         let value = self.recorder.new_value();
         let bytes = Recorder::bytes(&key, value);
-        let begun = self.recorder.begin(self.who, &key, Action::Put(value));
-        let answer = until_stopped(&mut self.stopped, self.kv.put(key, bytes)).await;
-        match &answer {
-            Ok(()) => self.recorder.answered(begun, Seen::Nothing),
-            Err(failure) => self.recorder.failed(begun, failure),
+        let invocation = self.recorder.begin(self.task_id, &key, Action::Put(value));
+        let result = until_stopped(&mut self.stopped, self.kv.put(key, bytes)).await;
+        match &result {
+            Ok(()) => self.recorder.completed(invocation, Seen::Nothing),
+            Err(failure) => self.recorder.failed(invocation, failure),
         }
-        answer
+        result
     }
 
-    async fn delete(&mut self, key: Bytes) -> Answer<()> {
-        let begun = self.recorder.begin(self.who, &key, Action::Delete);
-        let answer = until_stopped(&mut self.stopped, self.kv.delete(key)).await;
-        match &answer {
-            Ok(()) => self.recorder.answered(begun, Seen::Nothing),
-            Err(failure) => self.recorder.failed(begun, failure),
+    async fn delete(&mut self, key: Bytes) -> CallResult<()> {
+        let invocation = self.recorder.begin(self.task_id, &key, Action::Delete);
+        let result = until_stopped(&mut self.stopped, self.kv.delete(key)).await;
+        match &result {
+            Ok(()) => self.recorder.completed(invocation, Seen::Nothing),
+            Err(failure) => self.recorder.failed(invocation, failure),
         }
-        answer
+        result
     }
 
     /// Reads the key, then does a compare-and-swap from that value to a new one.
-    async fn swap(&mut self, key: Bytes) -> Answer<()> {
+    async fn swap(&mut self, key: Bytes) -> CallResult<()> {
         let Some(expected) = self.read(key.clone()).await? else {
             return Err(Failure::Unknown("corrupt value".into()));
         };
         let new = self.recorder.new_value();
         let previous = expected.map(|value| Recorder::bytes(&key, value));
         let bytes = Recorder::bytes(&key, new);
-        let begun = self.recorder.begin(self.who, &key, Action::Swap { expected, new });
+        let invocation = self.recorder.begin(self.task_id, &key, Action::Swap { expected, new });
         let swap = self.kv.compare_and_swap(key.clone(), previous, bytes);
         match until_stopped(&mut self.stopped, swap).await {
             Ok(swapped) => {
-                let Some(held) = self.recorder.held(&key, swapped.previous.as_deref()) else {
+                let Some(content) = self.recorder.decode_value(&key, swapped.previous.as_deref())
+                else {
                     return Ok(());
                 };
-                if swapped.done != (held == expected) {
+                if swapped.done != (content == expected) {
                     self.recorder.report(format!(
-                        "compare-and-swap from {expected:?} to {new} returned success={}, but the previous value was {held:?}",
+                        "compare-and-swap from {expected:?} to {new} returned success={}, but the \
+                         previous value was {content:?}",
                         swapped.done
                     ));
                 }
-                self.recorder.answered(begun, Seen::Was(held));
+                self.recorder.completed(invocation, Seen::Was(content));
                 Ok(())
             }
             Err(failure) => {
-                self.recorder.failed(begun, &failure);
+                self.recorder.failed(invocation, &failure);
                 Err(failure)
             }
         }
@@ -324,7 +326,7 @@ impl<K: Kv> Task<K> {
 mod tests {
     use super::*;
     use crate::{
-        history::Judgement,
+        history::RawCheckResult,
         kv::fake::{Fake, Fault},
         monitor::Violation,
         verify::{Pending, read_back},
@@ -332,7 +334,7 @@ mod tests {
 
     /// Runs 6,000 operations against a fake with `fault`, reads all keys back, and runs the
     /// checkers.
-    async fn judge(fault: Fault) -> (Recorder, Monitor, Judgement) {
+    async fn run_and_check(fault: Fault) -> (Recorder, Monitor, RawCheckResult) {
         let kv = Fake::new(fault);
         let monitor = Monitor::default();
         let recorder = Recorder::new(monitor.clone());
@@ -343,47 +345,49 @@ mod tests {
         }
         load.stop().await;
         // Scans are compared with gets only for keys that have no pending writes.
-        let pending = if fault == Fault::ScansBadly { Pending::Final } else { Pending::MayApply };
+        let pending =
+            if fault == Fault::OmitsScanKeys { Pending::Final } else { Pending::MayApply };
         let last = read_back(&kv, &recorder, pending).await.unwrap();
-        let judgement = recorder.judge(&last);
-        (recorder, monitor, judgement)
+        let verdict = recorder.check(&last);
+        (recorder, monitor, verdict)
     }
 
     #[tokio::test]
-    async fn an_honest_cluster_passes() {
-        let (recorder, monitor, judgement) = judge(Fault::None).await;
-        assert_eq!((judgement.lost, judgement.unexplained), (0, 0), "{judgement:?}");
+    async fn correct_store_passes() {
+        let (recorder, monitor, verdict) = run_and_check(Fault::None).await;
+        assert_eq!((verdict.lost, verdict.nonlinearizable), (0, 0), "{verdict:?}");
         assert_eq!(monitor.violations(), []);
         assert!(recorder.counts().acknowledged_writes > 1_000, "{:?}", recorder.counts());
     }
 
     #[tokio::test]
-    async fn a_planted_loss_is_found() {
-        let (_, _, judgement) = judge(Fault::DropsPuts).await;
-        assert!(0 < judgement.unexplained, "{judgement:?}");
-        assert!(0 < judgement.lost, "{judgement:?}");
+    async fn detects_dropped_puts() {
+        let (_, _, verdict) = run_and_check(Fault::DropsPuts).await;
+        assert!(0 < verdict.nonlinearizable, "{verdict:?}");
+        assert!(0 < verdict.lost, "{verdict:?}");
     }
 
     #[tokio::test]
-    async fn dropped_deletes_are_found() {
-        let (_, _, judgement) = judge(Fault::DropsDeletes).await;
-        assert!(0 < judgement.unexplained, "{judgement:?}");
+    async fn detects_dropped_deletes() {
+        let (_, _, verdict) = run_and_check(Fault::DropsDeletes).await;
+        assert!(0 < verdict.nonlinearizable, "{verdict:?}");
     }
 
     #[tokio::test]
-    async fn a_scan_that_omits_keys_is_found() {
-        let (_, monitor, _) = judge(Fault::ScansBadly).await;
+    async fn detects_scan_that_omits_keys() {
+        let (_, monitor, _) = run_and_check(Fault::OmitsScanKeys).await;
         assert!(
             monitor.violations().iter().any(|v| v.to_string().contains("scan and get disagree"))
         );
     }
 
     #[tokio::test]
-    async fn repeated_ids_and_timestamps_are_found() {
-        let repeated_id: fn(&Violation) -> bool = |v| matches!(v, Violation::IdTwice { .. });
-        let stopped_time: fn(&Violation) -> bool = |v| matches!(v, Violation::TimeWentBack { .. });
+    async fn detects_duplicate_ids_and_timestamps() {
+        let repeated_id: fn(&Violation) -> bool = |v| matches!(v, Violation::DuplicateId { .. });
+        let stopped_time: fn(&Violation) -> bool =
+            |v| matches!(v, Violation::TimestampRegression { .. });
         for (fault, is_expected) in
-            [(Fault::RepeatsIds, repeated_id), (Fault::StopsTime, stopped_time)]
+            [(Fault::RepeatsIds, repeated_id), (Fault::RepeatsTimestamps, stopped_time)]
         {
             let monitor = Monitor::default();
             let recorder = Recorder::new(monitor.clone());
@@ -400,21 +404,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_planted_stale_read_is_found() {
-        let (_, _, judgement) = judge(Fault::ReadsStale).await;
-        assert!(0 < judgement.unexplained, "{judgement:?}");
+    async fn detects_stale_reads() {
+        let (_, _, verdict) = run_and_check(Fault::ReadsStale).await;
+        assert!(0 < verdict.nonlinearizable, "{verdict:?}");
     }
 
     #[tokio::test]
-    async fn a_planted_blind_swap_is_found() {
-        let (_, _, judgement) = judge(Fault::SwapsBlindly).await;
-        assert!(0 < judgement.unexplained, "{judgement:?}");
+    async fn detects_unconditional_compare_and_swap() {
+        let (_, _, verdict) = run_and_check(Fault::SwapsBlindly).await;
+        assert!(0 < verdict.nonlinearizable, "{verdict:?}");
     }
 
     #[tokio::test]
-    async fn writes_without_answer_are_no_violation() {
-        let (recorder, _, judgement) = judge(Fault::AnswersNothing).await;
-        assert_eq!((judgement.lost, judgement.unexplained), (0, 0), "{judgement:?}");
+    async fn indeterminate_writes_are_not_violations() {
+        let (recorder, _, verdict) = run_and_check(Fault::IndeterminateWrites).await;
+        assert_eq!((verdict.lost, verdict.nonlinearizable), (0, 0), "{verdict:?}");
         assert!(recorder.counts().unknown > 500, "{:?}", recorder.counts());
     }
 }

@@ -137,11 +137,13 @@ fn main() -> anyhow::Result<ExitCode> {
         (Some(scenario), _) => {
             Mode::OneStore { scenario, rounds: options.rounds, writers: options.writers }
         }
-        (None, Some(losses)) => Mode::Losses { losses, every: Duration::from_secs(options.every) },
-        (None, None) => Mode::Everything { kills: options.kills, only: options.only.clone() },
+        (None, Some(losses)) => {
+            Mode::SchedulerFaults { losses, interval: Duration::from_secs(options.every) }
+        }
+        (None, None) => Mode::AllFaults { kills: options.kills, only: options.only.clone() },
     };
     let engine = options.engine.iter().map(|engine| format!("storage.engine={engine}"));
-    let asked = Options {
+    let run_options = Options {
         binary: existing(&binary)?,
         dir: scratch.path().to_owned(),
         mode,
@@ -151,9 +153,10 @@ fn main() -> anyhow::Result<ExitCode> {
         older: options.older.as_deref().map(existing).transpose()?,
     };
     let runtime = runtime()?;
-    let run = run(asked, |event, planned| {
+    let run = run(run_options, |event, planned| {
         eprintln!(
-            "{:7} ms: {} {} (one of {planned} faults): took {} ms, writes unavailable for {} ms, TSO unavailable for {} ms",
+            "{:7} ms: {} {} (one of {planned} faults): took {} ms, writes unavailable for {} ms, \
+             TSO unavailable for {} ms",
             event.at_ms, event.nemesis, event.whom, event.took_ms, event.gap_ms, event.pause_ms
         );
     });
@@ -168,19 +171,19 @@ fn main() -> anyhow::Result<ExitCode> {
     });
     runtime.shutdown_timeout(Duration::from_secs(1));
     let mut report = outcome?;
-    let good = report.passed() || report.is_skipped();
-    if !good {
+    let is_ok = report.passed() || report.is_skipped();
+    if !is_ok {
         report.kept_in = Some(scratch.keep().display().to_string());
     }
     print(&report, &options)?;
-    Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn print(report: &Report, options: &Cli) -> anyhow::Result<()> {
     let json = serde_json::to_string_pretty(report)?;
     if let Some(file) = &options.report_file {
-        if let Some(folder) = file.parent() {
-            fs::create_dir_all(folder)?;
+        if let Some(dir) = file.parent() {
+            fs::create_dir_all(dir)?;
         }
         fs::write(file, &json).with_context(|| format!("cannot write {}", file.display()))?;
     }

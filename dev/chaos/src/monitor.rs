@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::kv::Answer;
+use crate::kv::CallResult;
 
 /// A violation that can be detected without analysing a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,38 +25,38 @@ pub enum Violation {
         len: usize,
     },
     /// The scheduler allocated the same id twice.
-    IdTwice {
+    DuplicateId {
         /// The duplicate id.
         id: u64,
     },
     /// The scheduler issued the same timestamp twice.
-    TimestampTwice {
+    DuplicateTimestamp {
         /// The duplicate timestamp.
         timestamp: u64,
     },
     /// A timestamp is not greater than one that was returned before it was requested.
-    TimeWentBack {
+    TimestampRegression {
         /// The highest timestamp returned before the request.
         before: u64,
         /// The timestamp that the request returned.
         after: u64,
     },
     /// Any other violation, with a description.
-    Misbehaved(String),
+    Other(String),
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Violation::Corrupt { key, len } => write!(f, "corrupt value of {len} bytes at {key:?}"),
-            Violation::IdTwice { id } => write!(f, "id {id} was allocated twice"),
-            Violation::TimestampTwice { timestamp } => {
+            Violation::DuplicateId { id } => write!(f, "id {id} was allocated twice"),
+            Violation::DuplicateTimestamp { timestamp } => {
                 write!(f, "timestamp {timestamp} was issued twice")
             }
-            Violation::TimeWentBack { before, after } => {
+            Violation::TimestampRegression { before, after } => {
                 write!(f, "timestamp regression: {after} was issued after {before}")
             }
-            Violation::Misbehaved(what) => f.write_str(what),
+            Violation::Other(message) => f.write_str(message),
         }
     }
 }
@@ -87,8 +87,8 @@ impl Monitor {
     /// Awaits a timestamp and checks it against all earlier ones.
     pub(crate) async fn timestamp(
         &self,
-        request: impl Future<Output = Answer<u64>>,
-    ) -> Answer<u64> {
+        request: impl Future<Output = CallResult<u64>>,
+    ) -> CallResult<u64> {
         let before = self.oracle().latest_timestamp();
         let timestamp = request.await?;
         self.oracle().timestamp(before, timestamp).unwrap_or_else(|found| self.report(found));
@@ -96,7 +96,10 @@ impl Monitor {
     }
 
     /// Awaits an id and checks that it is unique.
-    pub(crate) async fn id(&self, request: impl Future<Output = Answer<u64>>) -> Answer<u64> {
+    pub(crate) async fn id(
+        &self,
+        request: impl Future<Output = CallResult<u64>>,
+    ) -> CallResult<u64> {
         let id = request.await?;
         self.oracle().id(id).unwrap_or_else(|found| self.report(found));
         Ok(id)
@@ -117,7 +120,7 @@ impl Oracle {
     /// # Errors
     /// Returns a violation if the id was allocated before.
     pub fn id(&mut self, id: u64) -> Result<(), Violation> {
-        if self.ids.insert(id) { Ok(()) } else { Err(Violation::IdTwice { id }) }
+        if self.ids.insert(id) { Ok(()) } else { Err(Violation::DuplicateId { id }) }
     }
 
     /// Returns the highest timestamp so far. Every later request must return a greater one.
@@ -131,10 +134,10 @@ impl Oracle {
     /// Returns a violation if `timestamp` is not greater than `before` or was issued before.
     pub fn timestamp(&mut self, before: u64, timestamp: u64) -> Result<(), Violation> {
         if timestamp <= before {
-            return Err(Violation::TimeWentBack { before, after: timestamp });
+            return Err(Violation::TimestampRegression { before, after: timestamp });
         }
         if !self.timestamps.insert(timestamp) {
-            return Err(Violation::TimestampTwice { timestamp });
+            return Err(Violation::DuplicateTimestamp { timestamp });
         }
         self.latest_timestamp = self.latest_timestamp.max(timestamp);
         Ok(())
@@ -156,33 +159,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeated_id_is_seen_however_much_later() {
+    fn detects_duplicate_id() {
         let mut oracle = Oracle::default();
         for id in [4, 5, 1000, 7] {
             oracle.id(id).unwrap();
         }
-        assert_eq!(oracle.id(4), Err(Violation::IdTwice { id: 4 }));
+        assert_eq!(oracle.id(4), Err(Violation::DuplicateId { id: 4 }));
         assert_eq!(oracle.ids(), 4);
     }
 
     #[test]
-    fn a_timestamp_that_goes_back_or_stands_still_is_seen() {
+    fn detects_non_increasing_timestamp() {
         let mut oracle = Oracle::default();
         oracle.timestamp(0, 10).unwrap();
         oracle.timestamp(10, 11).unwrap();
-        let went_back = |after| Err(Violation::TimeWentBack { before: 11, after });
-        assert_eq!(oracle.timestamp(oracle.latest_timestamp(), 11), went_back(11));
-        assert_eq!(oracle.timestamp(oracle.latest_timestamp(), 3), went_back(3));
+        let regression = |after| Err(Violation::TimestampRegression { before: 11, after });
+        assert_eq!(oracle.timestamp(oracle.latest_timestamp(), 11), regression(11));
+        assert_eq!(oracle.timestamp(oracle.latest_timestamp(), 3), regression(3));
         oracle.timestamp(11, 12).unwrap();
         assert_eq!(oracle.timestamps(), 3);
     }
 
     #[test]
-    fn who_asked_at_the_same_time_gets_timestamps_in_any_order_and_none_twice() {
+    fn concurrent_timestamps_may_reorder_but_not_repeat() {
         let mut oracle = Oracle::default();
         oracle.timestamp(0, 11).unwrap();
         oracle.timestamp(0, 10).unwrap();
         assert_eq!(oracle.latest_timestamp(), 11);
-        assert_eq!(oracle.timestamp(0, 10), Err(Violation::TimestampTwice { timestamp: 10 }));
+        assert_eq!(oracle.timestamp(0, 10), Err(Violation::DuplicateTimestamp { timestamp: 10 }));
     }
 }

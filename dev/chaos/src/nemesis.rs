@@ -30,12 +30,12 @@ pub enum Nemesis {
     /// Temporarily fills a store's disk.
     DiskFull,
     /// Kills the scheduler leader with SIGKILL, and restarts it after a failover.
-    KillLeadingScheduler,
+    KillSchedulerLeader,
     /// Pauses the scheduler leader with SIGSTOP, and resumes it after a failover.
-    PauseLeadingScheduler,
+    PauseSchedulerLeader,
     /// Isolates the scheduler leader from all nodes and clients, and heals the partition after a
     /// failover.
-    CutLeadingScheduler,
+    PartitionSchedulerLeader,
     /// Removes each scheduler member in turn and rejoins it with an empty data directory.
     ReplaceSchedulers,
     /// Adds a store and decommissions another one, which moves its regions.
@@ -115,20 +115,20 @@ impl Nemesis {
         [Nemesis::Upgrade, Nemesis::Downgrade, Nemesis::Upgrade, Nemesis::RaiseLevel];
 
     /// The faults that force a scheduler leader failover.
-    pub const LOSSES: [Nemesis; 3] = [
-        Nemesis::KillLeadingScheduler,
-        Nemesis::PauseLeadingScheduler,
-        Nemesis::CutLeadingScheduler,
+    pub const SCHEDULER_LEADER_FAULTS: [Nemesis; 3] = [
+        Nemesis::KillSchedulerLeader,
+        Nemesis::PauseSchedulerLeader,
+        Nemesis::PartitionSchedulerLeader,
     ];
 
     /// The membership changes that run once, after the scheduler leader faults.
-    pub const CHANGES: [Nemesis; 2] = [Nemesis::ReplaceSchedulers, Nemesis::DrainStore];
+    pub const MEMBERSHIP_CHANGES: [Nemesis; 2] = [Nemesis::ReplaceSchedulers, Nemesis::DrainStore];
 
     /// All nemeses of a scheduler failover run: the leader faults and the membership changes.
-    pub const OF_SCHEDULERS: [Nemesis; 5] = [
-        Nemesis::KillLeadingScheduler,
-        Nemesis::PauseLeadingScheduler,
-        Nemesis::CutLeadingScheduler,
+    pub const SCHEDULER_NEMESES: [Nemesis; 5] = [
+        Nemesis::KillSchedulerLeader,
+        Nemesis::PauseSchedulerLeader,
+        Nemesis::PartitionSchedulerLeader,
         Nemesis::ReplaceSchedulers,
         Nemesis::DrainStore,
     ];
@@ -164,9 +164,9 @@ impl Nemesis {
             Nemesis::PowerCutAll => "power-cut-all",
             Nemesis::SyncFailure => "sync-failure",
             Nemesis::DiskFull => "disk-full",
-            Nemesis::KillLeadingScheduler => "kill-leading-scheduler",
-            Nemesis::PauseLeadingScheduler => "pause-leading-scheduler",
-            Nemesis::CutLeadingScheduler => "cut-leading-scheduler",
+            Nemesis::KillSchedulerLeader => "kill-leading-scheduler",
+            Nemesis::PauseSchedulerLeader => "pause-leading-scheduler",
+            Nemesis::PartitionSchedulerLeader => "cut-leading-scheduler",
             Nemesis::ReplaceSchedulers => "replace-schedulers",
             Nemesis::DrainStore => "drain-store",
             Nemesis::Upgrade => "upgrade",
@@ -196,7 +196,7 @@ impl Nemesis {
 
     /// Returns true if this nemesis forces a scheduler leader failover.
     pub fn is_loss(self) -> bool {
-        Nemesis::LOSSES.contains(&self)
+        Nemesis::SCHEDULER_LEADER_FAULTS.contains(&self)
     }
 
     /// Returns true if this nemesis needs a loop disk for each store.
@@ -263,9 +263,9 @@ pub fn plan(kills: u32, only: &[Nemesis], rng: &mut fastrand::Rng) -> Vec<Nemesi
 /// changes.
 pub fn plan_losses(losses: u32, rng: &mut fastrand::Rng) -> Vec<Nemesis> {
     let mut plan: Vec<Nemesis> =
-        Nemesis::LOSSES.into_iter().cycle().take(losses as usize).collect();
+        Nemesis::SCHEDULER_LEADER_FAULTS.into_iter().cycle().take(losses as usize).collect();
     rng.shuffle(&mut plan);
-    plan.extend(Nemesis::CHANGES);
+    plan.extend(Nemesis::MEMBERSHIP_CHANGES);
     plan
 }
 
@@ -281,7 +281,7 @@ pub struct Partition {
 }
 
 /// Returns the links that isolate `center` from all of `others` in both directions.
-pub fn apart(center: NodeId, others: &[NodeId]) -> Vec<(NodeId, NodeId)> {
+pub fn isolate(center: NodeId, others: &[NodeId]) -> Vec<(NodeId, NodeId)> {
     others.iter().flat_map(|other| [(*other, center), (center, *other)]).collect()
 }
 
@@ -303,11 +303,14 @@ pub fn partition(
     let to = |others: &[NodeId]| others.iter().map(|other| (center, *other)).collect::<Vec<_>>();
     let and_scheduler = [&others[..], schedulers].concat();
     let (name, links) = match rng.u32(0..6) {
-        0 => (format!("{center} isolated from stores"), apart(center, &others)),
-        1 => (format!("{center} isolated from stores and schedulers"), apart(center, &and_scheduler)),
+        0 => (format!("{center} isolated from stores"), isolate(center, &others)),
+        1 => (
+            format!("{center} isolated from stores and schedulers"),
+            isolate(center, &and_scheduler),
+        ),
         2 => (format!("{center} inbound links cut"), from(&others)),
         3 => (format!("{center} outbound links cut"), to(&others)),
-        4 => (format!("{center} partitioned from {}", others[0]), apart(center, &others[..1])),
+        4 => (format!("{center} partitioned from {}", others[0]), isolate(center, &others[..1])),
         _ => {
             let all = stores.iter().flat_map(|from| stores.iter().map(move |to| (*from, *to)));
             let links = all.filter(|(from, to)| from != to).collect();
@@ -322,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_has_its_kills_and_some_of_everything() {
+    fn plan_has_requested_kills_and_every_nemesis() {
         for kills in [1, 2, 30, 1000] {
             let plan = plan(kills, &[], &mut fastrand::Rng::with_seed(1));
             let executed = plan.iter().filter(|nemesis| nemesis.is_kill()).count();
@@ -341,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_choice_leaves_everything_else_out() {
+    fn plan_contains_only_selected_nemeses() {
         let only = [Nemesis::KillOne, Nemesis::Pause];
         let plan = plan(10, &only, &mut fastrand::Rng::with_seed(1));
         assert!(plan.iter().all(|nemesis| only.contains(nemesis)));
@@ -349,15 +352,18 @@ mod tests {
     }
 
     #[test]
-    fn the_leading_scheduler_is_lost_in_every_way_before_members_change() {
+    fn leader_faults_precede_membership_changes() {
         let plan = plan_losses(4, &mut fastrand::Rng::with_seed(1));
         assert_eq!(plan.len(), 6);
-        assert!(Nemesis::LOSSES.iter().all(|nemesis| plan[..4].contains(nemesis)), "{plan:?}");
-        assert_eq!(plan[4..], Nemesis::CHANGES);
+        assert!(
+            Nemesis::SCHEDULER_LEADER_FAULTS.iter().all(|nemesis| plan[..4].contains(nemesis)),
+            "{plan:?}"
+        );
+        assert_eq!(plan[4..], Nemesis::MEMBERSHIP_CHANGES);
     }
 
     #[test]
-    fn a_one_store_plan_has_its_rounds_and_every_fault_of_its_scenario() {
+    fn one_store_plan_has_requested_rounds_and_all_faults() {
         for scenario in [Scenario::Kill, Scenario::Pause, Scenario::PowerCut, Scenario::DiskFull] {
             for rounds in 0..12 {
                 let plan = scenario.plan(rounds, &mut fastrand::Rng::with_seed(1));
@@ -368,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_read_back() {
+    fn nemesis_names_round_trip() {
         for nemesis in Nemesis::ALL {
             assert_eq!(nemesis.name().parse(), Ok(nemesis));
         }
@@ -376,15 +382,15 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_leaves_a_majority_that_hears_each_other() {
+    fn partition_leaves_a_connected_majority() {
         let stores = [NodeId::Store(1), NodeId::Store(2), NodeId::Store(3)];
         let (schedulers, mut rng) = ([NodeId::Scheduler(1)], fastrand::Rng::with_seed(1));
         for _ in 0..100 {
             let Partition { name, links, is_slow } =
                 partition(NodeId::Store(2), &stores, &schedulers, &mut rng);
             assert!(!links.is_empty());
-            let hurt = links.contains(&(NodeId::Store(1), NodeId::Store(3)));
-            assert!(is_slow || !hurt, "{name}");
+            let is_cut = links.contains(&(NodeId::Store(1), NodeId::Store(3)));
+            assert!(is_slow || !is_cut, "{name}");
         }
     }
 }

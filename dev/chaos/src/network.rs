@@ -50,7 +50,7 @@ pub struct Network {
 }
 
 /// The size of a proxy's read buffer in bytes.
-const PIECE: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
 impl Network {
     /// Starts a proxy on the advertised address of every node in `cluster`.
@@ -58,7 +58,7 @@ impl Network {
     /// # Errors
     /// Returns an error if an address cannot be bound.
     pub async fn start(cluster: &Cluster) -> anyhow::Result<Network> {
-        let (links, seen) = watch::channel(Links::new());
+        let (links, link_states) = watch::channel(Links::new());
         let processes = Arc::new(Mutex::new(Vec::new()));
         let mut listeners = JoinSet::new();
         // A single process has no links to cut.
@@ -66,21 +66,21 @@ impl Network {
             let listener = TcpListener::bind(&node.advertised)
                 .await
                 .with_context(|| format!("cannot listen on {}", node.advertised))?;
-            let door = Door {
+            let proxy = Proxy {
                 to: node.node_id,
                 addr: node.addr.clone(),
-                links: seen.clone(),
+                links: link_states.clone(),
                 processes: Arc::clone(&processes),
             };
-            listeners.spawn(door.serve(listener));
+            listeners.spawn(proxy.serve(listener));
         }
         Ok(Network { links, processes, _listeners: listeners })
     }
 
     /// Updates the process ids used to identify the source of a connection. Must be called after
     /// starting a node.
-    pub fn know(&self, cluster: &Cluster) {
-        *self.processes.lock().expect("mutex poisoned") = cluster.ids();
+    pub fn update_pids(&self, cluster: &Cluster) {
+        *self.processes.lock().expect("mutex poisoned") = cluster.pids();
     }
 
     /// Sets the state of the link from `from` to `to`.
@@ -98,14 +98,14 @@ impl Network {
 
 /// The proxy in front of one node.
 #[derive(Clone)]
-struct Door {
+struct Proxy {
     to: NodeId,
     addr: String,
     links: watch::Receiver<Links>,
     processes: Arc<Mutex<Vec<(NodeId, u32)>>>,
 }
 
-impl Door {
+impl Proxy {
     async fn serve(self, listener: TcpListener) {
         let mut connections = JoinSet::new();
         loop {
@@ -121,18 +121,18 @@ impl Door {
         }
     }
 
-    async fn connect(mut self, near: TcpStream, peer: SocketAddr) {
+    async fn connect(mut self, inbound: TcpStream, peer: SocketAddr) {
         let processes = self.processes.lock().expect("mutex poisoned").clone();
-        let from = dialled_by(peer.port(), &processes).unwrap_or(NodeId::Client);
-        pass(&mut self.links, from, self.to).await;
+        let from = source_node(peer.port(), &processes).unwrap_or(NodeId::Client);
+        wait_for_link(&mut self.links, from, self.to).await;
         // If the node refuses the connection, close the incoming connection too.
-        let Ok(far) = TcpStream::connect(&self.addr).await else { return };
-        let _ = (near.set_nodelay(true), far.set_nodelay(true));
-        let (near_read, near_write) = near.into_split();
-        let (far_read, far_write) = far.into_split();
+        let Ok(outbound) = TcpStream::connect(&self.addr).await else { return };
+        let _ = (inbound.set_nodelay(true), outbound.set_nodelay(true));
+        let (inbound_read, inbound_write) = inbound.into_split();
+        let (outbound_read, outbound_write) = outbound.into_split();
         let mut halves = JoinSet::new();
-        halves.spawn(pump(near_read, far_write, self.links.clone(), from, self.to));
-        halves.spawn(pump(far_read, near_write, self.links, self.to, from));
+        halves.spawn(pump(inbound_read, outbound_write, self.links.clone(), from, self.to));
+        halves.spawn(pump(outbound_read, inbound_write, self.links, self.to, from));
         // A clean EOF closes only one direction. An error closes both.
         while let Some(Ok(Ok(()))) = halves.join_next().await {}
     }
@@ -145,19 +145,19 @@ async fn pump(
     from: NodeId,
     to: NodeId,
 ) -> std::io::Result<()> {
-    let mut piece = vec![0; PIECE];
+    let mut buffer = vec![0; BUFFER_BYTES];
     loop {
-        let count = read.read(&mut piece).await;
-        pass(&mut links, from, to).await;
+        let count = read.read(&mut buffer).await;
+        wait_for_link(&mut links, from, to).await;
         match count? {
             0 => return write.shutdown().await,
-            count => write.write_all(&piece[..count]).await?,
+            count => write.write_all(&buffer[..count]).await?,
         }
     }
 }
 
 /// Waits until the link from `from` to `to` lets data through.
-async fn pass(links: &mut watch::Receiver<Links>, from: NodeId, to: NodeId) {
+async fn wait_for_link(links: &mut watch::Receiver<Links>, from: NodeId, to: NodeId) {
     let flow = |links: &Links| links.get(&(from, to)).copied().unwrap_or_default();
     let now = flow(&links.borrow());
     if let Flow::Slow(delay) = now {
@@ -168,16 +168,16 @@ async fn pass(links: &mut watch::Receiver<Links>, from: NodeId, to: NodeId) {
 }
 
 /// Returns the node whose process owns the socket with the local port `port`.
-fn dialled_by(port: u16, processes: &[(NodeId, u32)]) -> Option<NodeId> {
+fn source_node(port: u16, processes: &[(NodeId, u32)]) -> Option<NodeId> {
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
     let socket = format!("socket:[{}]", inode_of(&table, port)?);
-    let has_it = |pid: u32| {
+    let owns_socket = |pid: u32| {
         let Ok(files) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
         files.flatten().any(|file| {
             std::fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == socket.as_str())
         })
     };
-    processes.iter().find(|(_, pid)| has_it(*pid)).map(|(node_id, _)| *node_id)
+    processes.iter().find(|(_, pid)| owns_socket(*pid)).map(|(node_id, _)| *node_id)
 }
 
 /// Finds the inode of the loopback socket with the local port `port`. `table` is the contents of
@@ -188,9 +188,9 @@ fn inode_of(table: &str, port: u16) -> Option<u64> {
         let mut columns = line.split_whitespace();
         // The columns are: slot, local address, remote address, state, queues, timer, retransmits,
         // uid, timeout, inode.
-        let is_it = columns.nth(1)? == local;
+        let is_match = columns.nth(1)? == local;
         let inode = columns.nth(7)?.parse().ok()?;
-        (is_it && inode != 0).then_some(inode)
+        (is_match && inode != 0).then_some(inode)
     })
 }
 
@@ -211,32 +211,32 @@ mod tests {
                 let _ = tokio::io::copy(&mut read, &mut write).await;
             }
         });
-        let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let dialled = door.local_addr().unwrap();
-        let (links, seen) = watch::channel(Links::new());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let dialled = listener.local_addr().unwrap();
+        let (links, link_states) = watch::channel(Links::new());
         // Register the test process as store 2, so that its connections use that store's links.
         let processes = Arc::new(Mutex::new(vec![(NodeId::Store(2), std::process::id())]));
-        let proxy = Door { to: NodeId::Store(1), addr, links: seen, processes };
-        tasks.spawn(proxy.serve(door));
+        let proxy = Proxy { to: NodeId::Store(1), addr, links: link_states, processes };
+        tasks.spawn(proxy.serve(listener));
         (dialled, links, tasks)
     }
 
-    async fn say(stream: &mut TcpStream, word: [u8; 4]) {
+    async fn round_trip(stream: &mut TcpStream, word: [u8; 4]) {
         stream.write_all(&word).await.unwrap();
-        hear(stream, word).await;
+        expect_echo(stream, word).await;
     }
 
-    async fn hear(stream: &mut TcpStream, word: [u8; 4]) {
-        let mut answer = [0; 4];
-        stream.read_exact(&mut answer).await.unwrap();
-        assert_eq!(answer, word);
+    async fn expect_echo(stream: &mut TcpStream, word: [u8; 4]) {
+        let mut response = [0; 4];
+        stream.read_exact(&mut response).await.unwrap();
+        assert_eq!(response, word);
     }
 
     #[tokio::test]
-    async fn a_cut_link_holds_back_and_delivers_when_it_heals() {
+    async fn cut_link_stalls_data_until_healed() {
         let (addr, links, _tasks) = echo().await;
         let mut stream = TcpStream::connect(addr).await.unwrap();
-        say(&mut stream, *b"ping").await;
+        round_trip(&mut stream, *b"ping").await;
         let (other, _open, _others) = echo().await;
         let mut other = TcpStream::connect(other).await.unwrap();
 
@@ -248,24 +248,31 @@ mod tests {
             // Run round trips through another proxy, which gives the data time to leak through the
             // cut link.
             for _ in 0..50 {
-                say(&mut other, *b"tick").await;
+                round_trip(&mut other, *b"tick").await;
             }
             let early = stream.try_read(&mut [0; 4]).map_err(|error| error.kind());
-            assert_eq!(early, Err(std::io::ErrorKind::WouldBlock), "data crossed the cut link from {from} to {to}");
+            assert_eq!(
+                early,
+                Err(std::io::ErrorKind::WouldBlock),
+                "data crossed the cut link from {from} to {to}"
+            );
             links.send_modify(Links::clear);
-            hear(&mut stream, *b"late").await;
+            expect_echo(&mut stream, *b"late").await;
         }
         links.send_modify(|links| {
             links.insert((NodeId::Store(3), NodeId::Store(1)), Flow::Cut);
         });
-        say(&mut stream, *b"pong").await;
+        round_trip(&mut stream, *b"pong").await;
     }
 
     #[test]
-    fn the_table_of_connections_is_understood() {
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
-            \x20  0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0 100 0 0 10 0\n\
-            \x20  1: 0100007F:9C40 0100007F:1F90 01 00000000:00000000 00:00000000 00000000     0        0 4712 1 0 20 4 30 10 -1\n";
+    fn parses_proc_net_tcp() {
+        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  \
+             timeout inode\n\
+             \x20  0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000     \
+             0        0 4711 1 0 100 0 0 10 0\n\
+             \x20  1: 0100007F:9C40 0100007F:1F90 01 00000000:00000000 00:00000000 00000000     \
+             0        0 4712 1 0 20 4 30 10 -1\n";
         assert_eq!(inode_of(table, 40_000), Some(4712));
         assert_eq!(inode_of(table, 8080), Some(4711));
         assert_eq!(inode_of(table, 1), None);

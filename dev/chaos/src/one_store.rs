@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     cluster::NodeId,
-    dial::TinykvDial,
+    dial::Dialer,
     history::{Power, Recorder},
-    kv::{Answer, Failure, Kv},
+    kv::{CallResult, Failure, Kv},
     load::{Profile, RawLoad},
     nemesis::Nemesis,
     stage::{Stage, millis},
@@ -26,7 +26,7 @@ use crate::{
 const STORE: NodeId = NodeId::Store(1);
 
 /// How soon writes must succeed after SIGCONT, or after disk space is freed.
-const WRITABLE_WITHIN: Duration = Duration::from_secs(10);
+const WRITABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the workload continues after a power cut. The store must detect the disk failure from
 /// these writes.
@@ -67,8 +67,8 @@ impl Stage {
         let enough = self.recorder.counts().acknowledged_writes + 2 * u64::from(self.writers);
         while self.recorder.counts().acknowledged_writes < enough {
             ensure!(
-                resumed.elapsed() < WRITABLE_WITHIN,
-                "no progress for {WRITABLE_WITHIN:?} after SIGCONT"
+                resumed.elapsed() < WRITABLE_TIMEOUT,
+                "no progress for {WRITABLE_TIMEOUT:?} after SIGCONT"
             );
             sleep(Duration::from_millis(5)).await;
         }
@@ -122,14 +122,15 @@ impl Stage {
     /// serving reads, and accept writes again once space is freed.
     pub(crate) async fn disk_nearly_full(&mut self) -> anyhow::Result<String> {
         let failure = self.fill_disk(false).await?;
-        let is_disk_full = matches!(&failure, Failure::Refused(why) if why.contains(DISK_FULL));
+        let is_disk_full =
+            matches!(&failure, Failure::Rejected(reason) if reason.contains(DISK_FULL));
         ensure!(is_disk_full, "a nearly full disk returned \"{failure}\" instead of {DISK_FULL}");
         read_back(&self.client, &self.recorder, Pending::MayApply).await?;
         self.disks()?.free(STORE)?;
         let freed = Instant::now();
         while let Err(failure) = self.put_large(1).await {
             let may_retry =
-                matches!(failure, Failure::Refused(_)) && freed.elapsed() < WRITABLE_WITHIN;
+                matches!(failure, Failure::Rejected(_)) && freed.elapsed() < WRITABLE_TIMEOUT;
             ensure!(may_retry, "writes still fail after disk space was freed: {failure}");
             sleep(Duration::from_millis(50)).await;
         }
@@ -139,9 +140,9 @@ impl Stage {
     /// Fills the disk completely. The store may exit, but it must keep every acknowledged write.
     pub(crate) async fn disk_completely_full(&mut self) -> anyhow::Result<String> {
         self.fill_disk(true).await?;
-        let exit = self.cluster.process(STORE)?.ended(Duration::from_secs(1)).await?;
+        let exit = self.cluster.process(STORE)?.wait_exit(Duration::from_secs(1)).await?;
         if exit.is_some() {
-            self.cluster.forget(STORE);
+            self.cluster.mark_exited(STORE);
         } else {
             read_back(&self.client, &self.recorder, Pending::MayApply).await?;
         }
@@ -151,9 +152,9 @@ impl Stage {
     }
 
     /// Fills the disk, writes large values, and returns the first failure.
-    async fn fill_disk(&mut self, to_the_last_byte: bool) -> anyhow::Result<Failure> {
+    async fn fill_disk(&mut self, completely: bool) -> anyhow::Result<Failure> {
         self.stop_load().await;
-        self.disks()?.fill(STORE, to_the_last_byte)?;
+        self.disks()?.fill(STORE, completely)?;
         for number in 0..FILL_PUTS_MAX {
             if let Err(failure) = self.put_large(number % FILL_KEYS).await {
                 return Ok(failure);
@@ -162,20 +163,20 @@ impl Stage {
         bail!("a full disk accepted {FILL_PUTS_MAX} large writes")
     }
 
-    async fn put_large(&self, number: u32) -> Answer<()> {
+    async fn put_large(&self, number: u32) -> CallResult<()> {
         let key = Bytes::from(format!("{LARGE}{number:05}"));
         let value = self.recorder.new_value();
-        let begun = self.recorder.begin(HARNESS_TASK, &key, Action::Put(value));
+        let invocation = self.recorder.begin(HARNESS_TASK, &key, Action::Put(value));
         let response = self.client.put(key.clone(), Recorder::bytes(&key, value)).await;
         match &response {
-            Ok(()) => self.recorder.answered(begun, Seen::Nothing),
-            Err(failure) => self.recorder.failed(begun, failure),
+            Ok(()) => self.recorder.completed(invocation, Seen::Nothing),
+            Err(failure) => self.recorder.failed(invocation, failure),
         }
         response
     }
 
     async fn restart_after_full_disk(&mut self) -> anyhow::Result<String> {
-        if self.cluster.runs(STORE) {
+        if self.cluster.is_running(STORE) {
             self.cluster.kill(&[STORE])?;
         }
         let description = self.restart().await?;
@@ -188,7 +189,7 @@ impl Stage {
 
     /// Kills the store and then stops the workload. Fails if the store had already exited.
     pub(crate) async fn crash(&mut self) -> anyhow::Result<()> {
-        let exited = self.cluster.ended_by_themselves().await?;
+        let exited = self.cluster.reap_unexpected_exits().await?;
         ensure!(exited.is_empty(), "{}", exited.join("\n"));
         self.cluster.kill(&[STORE])?;
         self.stop_load().await;
@@ -197,7 +198,9 @@ impl Stage {
 
     /// Starts the store and returns at a random time during its startup or shortly after it.
     async fn start_partway(&mut self) -> anyhow::Result<()> {
-        let last = Duration::from_millis(*self.starts.last().context("no earlier startup time was recorded")?);
+        let last = Duration::from_millis(
+            *self.starts.last().context("no earlier startup time was recorded")?,
+        );
         self.start(&[STORE])?;
         sleep(last.mul_f64(self.rng.f64() * 1.3)).await;
         Ok(())
@@ -208,7 +211,8 @@ impl Stage {
         self.start(&[STORE])?;
         self.starts.push(millis(self.cluster.ready().await?));
         // Use a new client, because the old one may still be in reconnect backoff.
-        let client = TinykvDial::patient(self.rng.u64(..)).dial(&self.cluster.endpoints()).await;
+        let client =
+            Dialer::without_failover(self.rng.u64(..)).dial(&self.cluster.endpoints()).await;
         self.client = client.map_err(|failure| anyhow!("cannot connect: {failure}"))?;
         read_back(&self.client, &self.recorder, Pending::Final).await.map(drop)
     }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use crate::{
-    kv::{Answer, Kv},
+    kv::{CallResult, Kv},
     monitor::Monitor,
 };
 
@@ -22,15 +22,15 @@ use crate::{
 pub const PROBE_KEY: Bytes = Bytes::from_static(b"chaos/probe");
 
 /// The delay between a probe client's requests.
-const ASK_EVERY: Duration = Duration::from_millis(10);
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A set of probe tasks and their measurements. Dropping this value aborts the tasks.
 #[derive(Debug, Default)]
 pub struct Probe {
     /// The times of successful responses in the current window, preceded by the last one before it.
-    moments: Arc<Mutex<Vec<Instant>>>,
+    successes: Arc<Mutex<Vec<Instant>>>,
     /// The start time of the most recently started request that succeeded.
-    begun: watch::Sender<Option<Instant>>,
+    started: watch::Sender<Option<Instant>>,
     tasks: JoinSet<()>,
 }
 
@@ -59,22 +59,22 @@ impl Probe {
     fn start<K: Kv, F>(
         &mut self,
         clients: &[K],
-        ask: impl Fn(K) -> F + Clone + Send + Sync + 'static,
+        request: impl Fn(K) -> F + Clone + Send + Sync + 'static,
     ) where
-        F: Future<Output = Answer<()>> + Send + 'static,
+        F: Future<Output = CallResult<()>> + Send + 'static,
     {
         for client in clients {
-            let (client, moments, change) =
-                (client.clone(), Arc::clone(&self.moments), self.begun.clone());
-            let ask = ask.clone();
+            let (client, successes, change) =
+                (client.clone(), Arc::clone(&self.successes), self.started.clone());
+            let request = request.clone();
             self.tasks.spawn(async move {
                 loop {
-                    let begun = Instant::now();
-                    if ask(client.clone()).await.is_ok() {
-                        moments.lock().expect("mutex poisoned").push(Instant::now());
-                        change.send_modify(|last| *last = (*last).max(Some(begun)));
+                    let started = Instant::now();
+                    if request(client.clone()).await.is_ok() {
+                        successes.lock().expect("mutex poisoned").push(Instant::now());
+                        change.send_modify(|last| *last = (*last).max(Some(started)));
                     }
-                    tokio::time::sleep(ASK_EVERY).await;
+                    tokio::time::sleep(PROBE_INTERVAL).await;
                 }
             });
         }
@@ -82,24 +82,24 @@ impl Probe {
 
     /// Starts a new measurement window, discarding all successes except the latest.
     pub fn open_window(&self) {
-        let mut moments = self.moments.lock().expect("mutex poisoned");
-        let old = moments.len().saturating_sub(1);
-        moments.drain(..old);
+        let mut successes = self.successes.lock().expect("mutex poisoned");
+        let old = successes.len().saturating_sub(1);
+        successes.drain(..old);
     }
 
     /// Returns the longest interval without a success in the current window, up to now.
     pub fn longest_gap(&self) -> Duration {
-        let moments = self.moments.lock().expect("mutex poisoned");
-        longest(&moments, Instant::now())
+        let successes = self.successes.lock().expect("mutex poisoned");
+        longest(&successes, Instant::now())
     }
 
     /// Waits for a request that starts after this call to succeed. Returns false if none succeeds
     /// within `limit`.
-    pub async fn answers_within(&self, limit: Duration) -> bool {
+    pub async fn succeeds_within(&self, limit: Duration) -> bool {
         let now = Instant::now();
-        let mut begun = self.begun.subscribe();
-        let answered = begun.wait_for(|begun| begun.is_some_and(|begun| now < begun));
-        matches!(tokio::time::timeout(limit, answered).await, Ok(Ok(_)))
+        let mut started = self.started.subscribe();
+        let succeeded = started.wait_for(|started| started.is_some_and(|started| now < started));
+        matches!(tokio::time::timeout(limit, succeeded).await, Ok(Ok(_)))
     }
 }
 
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_gap_counts_the_write_before_and_the_time_since() {
+    fn longest_gap_includes_time_since_last_success() {
         let begin = Instant::now();
         let at = |millis| begin + Duration::from_millis(millis);
         assert_eq!(
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_values_that_were_there() {
+    fn percentile_uses_nearest_rank() {
         let values: Vec<u64> = (1..=30).collect();
         assert_eq!((percentile(&values, 50), percentile(&values, 99)), (15, 30));
         assert_eq!((percentile(&[7], 50), percentile(&[], 99)), (7, 0));

@@ -128,7 +128,7 @@ impl Process {
     ///
     /// # Errors
     /// Returns an error with the log tail if the process exits or is not ready in time.
-    pub async fn ready(&mut self, within: Duration) -> anyhow::Result<(Ready, Duration)> {
+    pub async fn ready(&mut self, limit: Duration) -> anyhow::Result<(Ready, Duration)> {
         loop {
             // tinykv renames the ready file into place, so it should never be partial. If it does
             // not parse, keep polling and fail at the timeout.
@@ -140,8 +140,8 @@ impl Process {
             if let Some(status) = self.child.try_wait()? {
                 bail!("the process exited before it was ready: {status}\n{}", self.log_tail());
             }
-            if self.started.elapsed() > within {
-                bail!("the process was not ready within {within:?}\n{}", self.log_tail());
+            if self.started.elapsed() > limit {
+                bail!("the process was not ready within {limit:?}\n{}", self.log_tail());
             }
             sleep(POLL).await;
         }
@@ -151,7 +151,7 @@ impl Process {
     ///
     /// # Errors
     /// Returns an error if the process cannot be signalled.
-    pub fn strike(&self) -> anyhow::Result<()> {
+    pub fn send_kill(&self) -> anyhow::Result<()> {
         self.signal(Signal::KILL)
     }
 
@@ -178,7 +178,7 @@ impl Process {
     ///
     /// # Errors
     /// Returns an error if the process no longer exists or does not stop within `limit`.
-    pub async fn stands_still(&self, limit: Duration) -> anyhow::Result<()> {
+    pub async fn wait_stopped(&self, limit: Duration) -> anyhow::Result<()> {
         let begin = Instant::now();
         while !self.is_stopped()? {
             if limit < begin.elapsed() {
@@ -223,13 +223,13 @@ impl Process {
     ///
     /// # Errors
     /// Returns an error if the process status cannot be polled.
-    pub async fn ended(&mut self, within: Duration) -> anyhow::Result<Option<ExitStatus>> {
+    pub async fn wait_exit(&mut self, limit: Duration) -> anyhow::Result<Option<ExitStatus>> {
         let begin = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait()? {
                 return Ok(Some(status));
             }
-            if begin.elapsed() > within {
+            if begin.elapsed() > limit {
                 return Ok(None);
             }
             sleep(POLL).await;
@@ -302,26 +302,26 @@ mv "$5.tmp" "$5"
 exec sleep 60"#;
 
     #[tokio::test]
-    async fn a_process_is_ready_when_its_file_is_there_and_dies_when_killed() {
+    async fn process_becomes_ready_and_handles_signals() {
         let dir = tempfile::tempdir().unwrap();
         let launch = launch(dir.path(), SERVE);
         let mut process = spawn(&launch);
         let (ready, _) = process.ready(Duration::from_secs(10)).await.unwrap();
         assert_eq!((ready.format, ready.scheduler.as_str()), (1, "127.0.0.1:1"));
         process.pause().unwrap();
-        process.stands_still(Duration::from_secs(10)).await.unwrap();
+        process.wait_stopped(Duration::from_secs(10)).await.unwrap();
         process.resume().unwrap();
-        assert_eq!(process.ended(Duration::ZERO).await.unwrap(), None);
+        assert_eq!(process.wait_exit(Duration::ZERO).await.unwrap(), None);
         let log = process.log_tail();
         assert!(log.contains("--scheduler-addr 127.0.0.1:0"), "{log}");
         assert!(log.contains("--config storage.engine=fjall --config a.b=c"), "{log}");
         process.terminate().unwrap();
-        assert!(process.ended(Duration::from_secs(10)).await.unwrap().is_some());
+        assert!(process.wait_exit(Duration::from_secs(10)).await.unwrap().is_some());
         spawn(&launch).kill().unwrap();
     }
 
     #[tokio::test]
-    async fn a_process_that_ends_early_is_an_error_with_its_words() {
+    async fn early_exit_error_includes_status_and_log() {
         let dir = tempfile::tempdir().unwrap();
         let mut process = spawn(&launch(dir.path(), "echo no luck today >&2; exit 3"));
         let error = process.ready(Duration::from_secs(10)).await.unwrap_err().to_string();

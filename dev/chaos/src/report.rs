@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use check::transactions::Judgement as TxnCheckResult;
+use check::transactions::CheckResult as TxnCheckResult;
 use serde::Serialize;
 
 use crate::{
-    history::{Counts, Judgement},
+    history::{Counts, RawCheckResult},
     load::Tally,
     nemesis::{Nemesis, Scenario},
     probe::percentile,
@@ -18,7 +18,7 @@ use crate::{
 const VIOLATIONS_SHOWN_MAX: usize = 20;
 
 /// The key in [`Report::gaps`] for the fault-free periods between nemeses.
-const RESTS: &str = "between faults";
+const QUIET_PERIODS: &str = "between faults";
 
 /// One execution of a nemesis.
 #[derive(Clone, Debug, Serialize)]
@@ -135,7 +135,8 @@ impl Report {
     /// Creates an empty report for a cluster run with `kills` store kills or `losses` scheduler
     /// leader faults.
     pub fn new(seed: u64, kills: u32, losses: u32) -> Report {
-        let nemeses: &[Nemesis] = if 0 < losses { &Nemesis::OF_SCHEDULERS } else { &Nemesis::ALL };
+        let nemeses: &[Nemesis] =
+            if 0 < losses { &Nemesis::SCHEDULER_NEMESES } else { &Nemesis::ALL };
         Report {
             losses_requested: losses,
             scenario: "cluster",
@@ -158,7 +159,7 @@ impl Report {
     }
 
     /// Records the startup times of the only store.
-    pub fn started(&mut self, millis: Vec<u64>) {
+    pub fn record_startups(&mut self, millis: Vec<u64>) {
         let starts = summary(millis);
         (self.start_ms_p50, self.start_ms_max) = (starts.p50_ms, starts.max_ms);
     }
@@ -170,7 +171,7 @@ impl Report {
     }
 
     /// Records an executed nemesis.
-    pub fn executed(&mut self, nemesis: Nemesis, event: Event) {
+    pub fn record_event(&mut self, nemesis: Nemesis, event: Event) {
         *self.nemeses.entry(nemesis.name()).or_default() += 1;
         self.rounds_executed += nemesis.rounds();
         self.kills += u32::from(nemesis.is_kill());
@@ -179,43 +180,50 @@ impl Report {
     }
 
     /// Records the longest write gap of a fault-free period between two nemeses.
-    pub fn rested(&mut self, gap_ms: u64) {
+    pub fn record_quiet_period(&mut self, gap_ms: u64) {
         self.rests.push(gap_ms);
     }
 
     /// Records the errors that the workload clients received.
-    pub fn failed(&mut self, tally: Tally) {
-        self.client_errors = tally.refused + tally.unanswered;
-        self.first_errors = tally.refusals;
+    pub fn record_failures(&mut self, tally: Tally) {
+        self.client_errors = tally.rejected + tally.indeterminate;
+        self.first_errors = tally.errors;
     }
 
     /// Adds the results of the checkers and the monitor, and computes the unavailability
     /// percentiles.
-    pub fn finish(&mut self, judgement: Judgement, of_txns: &TxnCheckResult, others: &[String]) {
-        self.lost = judgement.lost;
-        self.linearizable = judgement.unexplained == 0;
-        self.lost_commits = of_txns.lost.len() as u64;
-        self.anomalies = of_txns.anomalies.len() as u64;
+    pub fn finish(
+        &mut self,
+        raw_result: RawCheckResult,
+        txn_result: &TxnCheckResult,
+        others: &[String],
+    ) {
+        self.lost = raw_result.lost;
+        self.linearizable = raw_result.nonlinearizable == 0;
+        self.lost_commits = txn_result.lost.len() as u64;
+        self.anomalies = txn_result.anomalies.len() as u64;
         self.other_violations = others.len() as u64;
-        self.violations = judgement.violations;
-        let of_txns = of_txns.lost.iter().chain(&of_txns.anomalies);
-        self.violations.extend(of_txns.take(VIOLATIONS_SHOWN_MAX).map(ToString::to_string));
+        self.violations = raw_result.violations;
+        let txn_result = txn_result.lost.iter().chain(&txn_result.anomalies);
+        self.violations.extend(txn_result.take(VIOLATIONS_SHOWN_MAX).map(ToString::to_string));
         self.violations.extend_from_slice(others);
         if 0 < self.losses_requested {
-            let told = |error: &String| format!("client error: {error}");
-            self.violations.extend(self.first_errors.iter().map(told));
+            let describe = |error: &String| format!("client error: {error}");
+            self.violations.extend(self.first_errors.iter().map(describe));
         }
         self.violations.truncate(VIOLATIONS_SHOWN_MAX);
         let mut gaps: BTreeMap<String, Vec<u64>> = BTreeMap::new();
         for event in &self.events {
             gaps.entry(event.nemesis.clone()).or_default().push(event.gap_ms);
         }
-        gaps.insert(RESTS.to_owned(), self.rests.clone());
+        gaps.insert(QUIET_PERIODS.to_owned(), self.rests.clone());
         self.gaps = gaps.into_iter().map(|(nemesis, gaps)| (nemesis, summary(gaps))).collect();
-        let of_leader = self.gaps.get(Nemesis::KillLeader.name()).copied().unwrap_or_default();
-        self.unavailable_p50_ms = of_leader.p50_ms;
-        self.unavailable_p99_ms = of_leader.p99_ms;
-        let is_loss = |event: &&Event| Nemesis::LOSSES.iter().any(|n| n.name() == event.nemesis);
+        let leader_gaps = self.gaps.get(Nemesis::KillLeader.name()).copied().unwrap_or_default();
+        self.unavailable_p50_ms = leader_gaps.p50_ms;
+        self.unavailable_p99_ms = leader_gaps.p99_ms;
+        let is_loss = |event: &&Event| {
+            Nemesis::SCHEDULER_LEADER_FAULTS.iter().any(|n| n.name() == event.nemesis)
+        };
         let pauses = summary(self.events.iter().filter(is_loss).map(|e| e.pause_ms).collect());
         (self.pause_p50_ms, self.pause_p99_ms) = (pauses.p50_ms, pauses.p99_ms);
     }
@@ -240,10 +248,10 @@ impl Report {
     /// Formats the report as text. The last line summarises the result.
     pub fn to_text(&self) -> String {
         let mut text = format!("chaos {}: seed {}, {} s\n", self.scenario, self.seed, self.seconds);
-        for why in &self.skipped {
-            text += &format!("SKIPPED: {why}\n");
+        for reason in &self.skipped {
+            text += &format!("SKIPPED: {reason}\n");
         }
-        let rests = (RESTS, self.rests.len() as u64);
+        let rests = (QUIET_PERIODS, self.rests.len() as u64);
         for (nemesis, count) in
             self.nemeses.iter().map(|(nemesis, count)| (*nemesis, *count)).chain([rests])
         {
@@ -259,7 +267,8 @@ impl Report {
         }
         let counts = self.counts;
         text += &format!(
-            "operations: {}, acknowledged writes: {}, reads: {}, indeterminate: {}, rejected: {}\ndirect reads: {}, final replica reads: {}, regions: {}\n",
+            "operations: {}, acknowledged writes: {}, reads: {}, indeterminate: {}, rejected: {}\n\
+             direct reads: {}, final replica reads: {}, regions: {}\n",
             counts.operations,
             counts.acknowledged_writes,
             counts.reads,
@@ -301,7 +310,8 @@ impl Report {
         if 0 < self.rounds_requested {
             return text
                 + &format!(
-                    "rounds: {}, startup: p50 {} ms, max {} ms, lost: {}, linearizable: {}, other violations: {}\n",
+                    "rounds: {}, startup: p50 {} ms, max {} ms, lost: {}, linearizable: {}, other \
+                     violations: {}\n",
                     self.rounds_executed,
                     self.start_ms_p50,
                     self.start_ms_max,
@@ -311,7 +321,8 @@ impl Report {
                 );
         }
         text += &format!(
-            "kills: {}, lost: {}, linearizable: {}, lost commits: {}, anomalies: {}, other violations: {}, unavailable after leader kill: p50 {} ms, p99 {} ms\n",
+            "kills: {}, lost: {}, linearizable: {}, lost commits: {}, anomalies: {}, other \
+             violations: {}, unavailable after leader kill: p50 {} ms, p99 {} ms\n",
             self.kills,
             self.lost,
             self.linearizable,
@@ -354,17 +365,17 @@ mod tests {
     }
 
     fn finish(report: &mut Report) {
-        report.finish(Judgement::default(), &TxnCheckResult::default(), &[]);
+        report.finish(RawCheckResult::default(), &TxnCheckResult::default(), &[]);
     }
 
     #[test]
-    fn a_run_passes_only_with_all_its_kills_and_writes_and_without_violations() {
+    fn cluster_run_needs_kills_writes_and_no_violations() {
         let mut report = Report::new(1, 2, 0);
         finish(&mut report);
         assert!(!report.passed(), "a run without faults should fail");
-        report.executed(Nemesis::KillLeader, event(Nemesis::KillLeader, 900));
-        report.executed(Nemesis::KillAll, event(Nemesis::KillAll, 4000));
-        report.executed(Nemesis::Pause, event(Nemesis::Pause, 10));
+        report.record_event(Nemesis::KillLeader, event(Nemesis::KillLeader, 900));
+        report.record_event(Nemesis::KillAll, event(Nemesis::KillAll, 4000));
+        report.record_event(Nemesis::Pause, event(Nemesis::Pause, 10));
         finish(&mut report);
         assert!(!report.passed(), "a run without acknowledged writes should fail");
         report.counts.acknowledged_writes = 1;
@@ -375,15 +386,15 @@ mod tests {
         assert_eq!((report.unavailable_p50_ms, report.unavailable_p99_ms), (900, 900));
 
         let violation = || vec![Violation::new("test property", "test violation")];
-        let (raw, txns) = (Judgement::default, TxnCheckResult::default);
-        for (judgement, of_txns, others) in [
-            (Judgement { lost: 1, ..raw() }, txns(), vec![]),
-            (Judgement { unexplained: 1, ..raw() }, txns(), vec![]),
+        let (raw, txns) = (RawCheckResult::default, TxnCheckResult::default);
+        for (raw_result, txn_result, others) in [
+            (RawCheckResult { lost: 1, ..raw() }, txns(), vec![]),
+            (RawCheckResult { nonlinearizable: 1, ..raw() }, txns(), vec![]),
             (raw(), TxnCheckResult { lost: violation(), ..txns() }, vec![]),
             (raw(), TxnCheckResult { anomalies: violation(), ..txns() }, vec![]),
             (raw(), txns(), vec!["shutdown timed out".to_owned()]),
         ] {
-            report.finish(judgement, &of_txns, &others);
+            report.finish(raw_result, &txn_result, &others);
             assert!(!report.passed(), "{}", report.to_text());
         }
         report.kills_requested = 3;
@@ -392,32 +403,39 @@ mod tests {
     }
 
     #[test]
-    fn a_run_in_which_only_schedulers_are_lost_passes_without_errors_of_clients() {
+    fn scheduler_run_fails_on_client_errors() {
         let mut report = Report::new(1, 0, 1);
         (report.counts.acknowledged_writes, report.txn_counts.transactions) = (1, 1);
-        report.executed(Nemesis::ReplaceSchedulers, event(Nemesis::ReplaceSchedulers, 900));
+        report.record_event(Nemesis::ReplaceSchedulers, event(Nemesis::ReplaceSchedulers, 900));
         finish(&mut report);
         assert!(!report.passed(), "a run without a scheduler leader fault should fail");
-        report.executed(Nemesis::CutLeadingScheduler, event(Nemesis::CutLeadingScheduler, 10));
+        report.record_event(
+            Nemesis::PartitionSchedulerLeader,
+            event(Nemesis::PartitionSchedulerLeader, 10),
+        );
         finish(&mut report);
         assert!(report.passed());
         assert_eq!((report.pause_p50_ms, report.pause_p99_ms), (20, 20));
-        let refusals = vec!["unavailable".to_owned()];
-        report.failed(Tally { refused: 1, refusals, ..Tally::default() });
+        let errors = vec!["unavailable".to_owned()];
+        report.record_failures(Tally { rejected: 1, errors, ..Tally::default() });
         finish(&mut report);
         assert!(!report.passed());
         assert_eq!(report.violations, ["client error: unavailable"]);
     }
 
     #[test]
-    fn a_one_store_run_passes_only_with_all_its_rounds_and_some_writes() {
+    fn one_store_run_needs_all_rounds_and_writes() {
         let mut report = Report::one_store(1, Scenario::Kill, 2);
         (report.counts.acknowledged_writes, report.linearizable) = (1, true);
-        report.executed(Nemesis::KillUnderLoad, event(Nemesis::KillUnderLoad, 1));
+        report.record_event(Nemesis::KillUnderLoad, event(Nemesis::KillUnderLoad, 1));
         assert!(!report.passed(), "a run with a missing round should fail");
-        report.executed(Nemesis::KillUnderLoad, event(Nemesis::KillUnderLoad, 1));
+        report.record_event(Nemesis::KillUnderLoad, event(Nemesis::KillUnderLoad, 1));
         assert!(report.passed());
-        report.finish(Judgement::default(), &TxnCheckResult::default(), &["no exit".to_owned()]);
+        report.finish(
+            RawCheckResult::default(),
+            &TxnCheckResult::default(),
+            &["no exit".to_owned()],
+        );
         assert!(!report.passed() && report.to_text().contains("VIOLATION: no exit"));
         finish(&mut report);
         report.counts.acknowledged_writes = 0;
@@ -425,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fields_that_others_read_have_their_names() {
+    fn json_field_names_are_stable() {
         let json = serde_json::to_value(Report::new(1, 2, 0)).unwrap();
         for field in [
             "kills",

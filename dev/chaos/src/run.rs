@@ -16,7 +16,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use check::{
     history::{Action, Content},
-    transactions::{Judgement as TxnCheckResult, Key, Writer},
+    transactions::{CheckResult as TxnCheckResult, Key, Writer},
 };
 use tokio::{
     task::JoinSet,
@@ -24,13 +24,12 @@ use tokio::{
 };
 
 use crate::{
-    askers::Askers,
     cluster::{Cluster, ClusterLaunch},
     connect::{
-        LOOK_AGAIN, SERVES_WITHIN, STORES, dial_all, dial_stores, impatient, patient, replicated,
-        until, watch_regions,
+        AVAILABILITY_TIMEOUT, POLL_INTERVAL, STORES, dial_all, dial_stores, probe_dialer, wait_for,
+        wait_for_replication, watch_regions, workload_dialer,
     },
-    dial::TinykvDial,
+    dial::Dialer,
     direct::{Direct, RAW, ReadAs, Readers, Regions},
     disks::Disks,
     history::Recorder,
@@ -38,12 +37,13 @@ use crate::{
     monitor::Monitor,
     nemesis::{Nemesis, Scenario, plan, plan_losses},
     network::Network,
+    pollers::Pollers,
     probe::Probe,
     report::{Event, Report},
     stage::{Stage, millis},
     txn_history::TxnRecorder,
-    txn_load::{TxnLoad, fill, look},
-    txns::Look,
+    txn_load::{TxnLoad, fill, read_snapshot},
+    txns::ReadMethod,
     verify::{HARNESS_TASK, Pending, read_back},
 };
 
@@ -57,7 +57,7 @@ const TASKS_PER_CLIENT: u16 = 4;
 const TXN_TASKS_PER_CLIENT: u16 = 4;
 
 /// The first task id of the direct readers in the history. Workload tasks have lower ids.
-const READERS_FROM: u16 = 1000;
+const FIRST_READER_TASK: u16 = 1000;
 
 /// The number of availability probe clients.
 const PROBES: u64 = 2;
@@ -99,7 +99,7 @@ pub struct Options {
 #[derive(Clone, Debug)]
 pub enum Mode {
     /// All cluster nemeses against three stores and one scheduler member.
-    Everything {
+    AllFaults {
         /// The number of store kills. The other faults scale in proportion.
         kills: u32,
         /// The nemeses to run. An empty list selects all of them.
@@ -107,11 +107,11 @@ pub enum Mode {
     },
     /// Repeated leader faults in a three-member scheduler, followed by membership changes. Clients
     /// must see no errors.
-    Losses {
+    SchedulerFaults {
         /// The number of scheduler leader faults.
         losses: u32,
         /// The interval between faults.
-        every: Duration,
+        interval: Duration,
     },
     /// Faults against a single process that runs the scheduler and the only store.
     OneStore {
@@ -127,8 +127,8 @@ pub enum Mode {
 impl Options {
     fn launch(&self) -> ClusterLaunch {
         let (schedulers, stores, settings) = match self.mode {
-            Mode::Everything { .. } => (1, STORES, &SETTINGS[..]),
-            Mode::Losses { .. } => (3, STORES, &SETTINGS[..]),
+            Mode::AllFaults { .. } => (1, STORES, &SETTINGS[..]),
+            Mode::SchedulerFaults { .. } => (3, STORES, &SETTINGS[..]),
             Mode::OneStore { .. } => (0, 1, &[][..]),
         };
         let settings = settings.iter().map(ToString::to_string);
@@ -138,15 +138,15 @@ impl Options {
             dir: self.dir.clone(),
             schedulers,
             stores,
-            has_spare: matches!(self.mode, Mode::Losses { .. }),
+            has_spare: matches!(self.mode, Mode::SchedulerFaults { .. }),
             settings: settings.chain(self.settings.clone()).collect(),
         }
     }
 
     fn plan(&self, rng: &mut fastrand::Rng) -> Vec<Nemesis> {
         let mut plan = match &self.mode {
-            Mode::Everything { kills, only } => plan(*kills, only, rng),
-            Mode::Losses { losses, .. } => plan_losses(*losses, rng),
+            Mode::AllFaults { kills, only } => plan(*kills, only, rng),
+            Mode::SchedulerFaults { losses, .. } => plan_losses(*losses, rng),
             Mode::OneStore { scenario, rounds, .. } => scenario.plan(*rounds, rng),
         };
         if self.older.is_some() {
@@ -156,13 +156,13 @@ impl Options {
     }
 
     /// Returns the range of the quiet period between two faults, in milliseconds.
-    fn rest_ms(&self) -> (u64, u64) {
+    fn quiet_ms(&self) -> (u64, u64) {
         match self.mode {
             Mode::OneStore { scenario: Scenario::Kill, .. } => (20, 500),
             Mode::OneStore { scenario: Scenario::Pause, .. } => (50, 300),
             Mode::OneStore { scenario: Scenario::PowerCut, .. } => (50, 800),
             Mode::OneStore { scenario: Scenario::DiskFull, .. } => (100, 400),
-            Mode::Everything { .. } | Mode::Losses { .. } => (200, 800),
+            Mode::AllFaults { .. } | Mode::SchedulerFaults { .. } => (200, 800),
         }
     }
 
@@ -177,12 +177,12 @@ impl Options {
     }
 }
 
-/// Executes a run and returns its report, which includes any error. `progress` receives each finished event and the length
-/// of the plan.
+/// Executes a run and returns its report, which includes any error. `progress` receives each
+/// finished event and the length of the plan.
 pub async fn run(options: Options, progress: impl Fn(&Event, usize)) -> Report {
     let report = match options.mode {
-        Mode::Everything { kills, .. } => Report::new(options.seed, kills, 0),
-        Mode::Losses { losses, .. } => Report::new(options.seed, 0, losses),
+        Mode::AllFaults { kills, .. } => Report::new(options.seed, kills, 0),
+        Mode::SchedulerFaults { losses, .. } => Report::new(options.seed, 0, losses),
         Mode::OneStore { scenario, rounds, .. } => {
             Report::one_store(options.seed, scenario, rounds)
         }
@@ -219,7 +219,7 @@ impl Run {
             self.test_cluster(&mut stage, progress).await
         };
         stage.stop_load().await;
-        self.report.failed(stage.failures.clone());
+        self.report.record_failures(stage.failures.clone());
         outcome.with_context(|| stage.cluster.log_tails())?;
         for node_id in [stage.cluster.stores(), stage.cluster.schedulers()].concat() {
             stage.cluster.stop(node_id).await?;
@@ -240,7 +240,7 @@ impl Run {
         for node_id in cluster.node_ids() {
             cluster.start(node_id)?;
             // The proxies must know the process before it opens a connection.
-            network.know(&cluster);
+            network.update_pids(&cluster);
         }
         let starts = vec![millis(cluster.ready().await?)];
         let mut clients =
@@ -250,7 +250,7 @@ impl Run {
             network,
             disks,
             probe: Probe::default(),
-            clock: Probe::default(),
+            tso_probe: Probe::default(),
             client: clients.remove(0),
             direct: Vec::new(),
             regions: Regions::default(),
@@ -269,7 +269,8 @@ impl Run {
         }))
     }
 
-    /// Creates loop disks if the plan needs them. If the machine forbids that, drops those faults from the plan.
+    /// Creates loop disks if the plan needs them. If the machine forbids that, drops those faults
+    /// from the plan.
     fn create_disks(&mut self, cluster: &mut Cluster) -> Option<Disks> {
         let needs: BTreeSet<_> =
             self.plan.iter().filter(|n| n.needs_disks()).map(|n| n.name()).collect();
@@ -277,8 +278,8 @@ impl Run {
             return None;
         }
         let disks = Disks::create(cluster, self.options.disk_mib());
-        if let Err(why) = &disks {
-            self.report.skipped = needs.iter().map(|name| format!("{name}: {why}")).collect();
+        if let Err(reason) = &disks {
+            self.report.skipped = needs.iter().map(|name| format!("{name}: {reason}")).collect();
             self.plan.retain(|nemesis| !nemesis.needs_disks());
         }
         disks.ok()
@@ -286,11 +287,11 @@ impl Run {
 
     /// Returns the client configuration. A short per-attempt timeout is only used when stores can
     /// fail and have replicas to fail over to.
-    fn dialer(&self) -> fn(u64) -> TinykvDial {
-        if matches!(self.options.mode, Mode::Everything { .. }) {
-            patient
+    fn dialer(&self) -> fn(u64) -> Dialer {
+        if matches!(self.options.mode, Mode::AllFaults { .. }) {
+            workload_dialer
         } else {
-            TinykvDial::patient
+            Dialer::without_failover
         }
     }
 
@@ -303,7 +304,7 @@ impl Run {
         self.inject_faults(stage, progress).await?;
         stage.crash().await?;
         stage.recover().await.context("after the last round")?;
-        self.report.started(stage.starts.clone());
+        self.report.record_startups(stage.starts.clone());
         Ok(())
     }
 
@@ -318,17 +319,17 @@ impl Run {
             dial_all(&stage.cluster.endpoints(), other_seed, CLIENTS - 1, self.dialer()).await?;
         clients.insert(0, client.clone());
         stage.direct = dial_stores(&stage.cluster, &client).await?;
-        replicated(&client, &stage.regions).await?;
+        wait_for_replication(&client, &stage.regions).await?;
         let mut watch = JoinSet::new();
         watch.spawn(watch_regions(client.clone(), stage.regions.clone()));
         stage.start_probes(
-            &dial_all(&stage.cluster.endpoints(), other_seed, PROBES, impatient).await?,
+            &dial_all(&stage.cluster.endpoints(), other_seed, PROBES, probe_dialer).await?,
         );
-        let _askers = Askers::start(&stage.cluster, client.cluster_id(), &self.monitor)?;
-        if !stage.probe.answers_within(SERVES_WITHIN).await {
-            bail!("the new cluster did not acknowledge a write within {SERVES_WITHIN:?}");
+        let _pollers = Pollers::start(&stage.cluster, client.cluster_id(), &self.monitor)?;
+        if !stage.probe.succeeds_within(AVAILABILITY_TIMEOUT).await {
+            bail!("the new cluster did not acknowledge a write within {AVAILABILITY_TIMEOUT:?}");
         }
-        until(async || fill(&client, &self.txns).await.map(Some))
+        wait_for(async || fill(&client, &self.txns).await.map(Some))
             .await
             .context("cannot initialise the transactional keys")?;
 
@@ -349,7 +350,7 @@ impl Run {
             recorder,
             txns,
             &client,
-            READERS_FROM,
+            FIRST_READER_TASK,
             seed,
         );
         let outcome = self.inject_faults(stage, progress).await;
@@ -367,7 +368,10 @@ impl Run {
             }
         }
         // This read also resolves the locks left by crashed clients.
-        let last = until(async || look(&client, &self.txns, Look::Batch).await.map(Some)).await;
+        let last = wait_for(async || {
+            read_snapshot(&client, &self.txns, ReadMethod::Batch).await.map(Some)
+        })
+        .await;
         self.last_txns = Some(last.context("cannot read the final transactional snapshot")?);
         Ok(())
     }
@@ -382,42 +386,43 @@ impl Run {
             if self.options.limit.is_some_and(|limit| limit < stage.begin.elapsed()) {
                 break;
             }
-            self.report.rested(stage.rest(next, self.options.rest_ms()).await?);
-            if let Mode::Losses { every, .. } = self.options.mode {
-                next = Instant::now() + every;
+            self.report
+                .record_quiet_period(stage.quiet_period(next, self.options.quiet_ms()).await?);
+            if let Mode::SchedulerFaults { interval, .. } = self.options.mode {
+                next = Instant::now() + interval;
             }
             let event = stage
                 .execute(*nemesis)
                 .await
                 .with_context(|| format!("{} failed", nemesis.name()))?;
             progress(&event, self.plan.len());
-            self.report.executed(*nemesis, event);
+            self.report.record_event(*nemesis, event);
         }
         Ok(())
     }
 
-    /// Checks the histories and completes the report. A failed run also writes the histories to its directory.
+    /// Checks the histories and completes the report. A failed run also writes the histories to its
+    /// directory.
     fn finish(self, outcome: anyhow::Result<()>) -> Report {
         let mut report = self.report;
         report.counts = self.recorder.counts();
         report.txn_counts = self.txns.counts();
         report.timestamps = self.monitor.oracle().timestamps();
         report.ids = self.monitor.oracle().ids();
-        let judgement = self.recorder.judge(&self.last);
-        let of_txns = self.txns.judge(self.last_txns.as_ref());
+        let raw_result = self.recorder.check(&self.last);
+        let txn_result = self.txns.check(self.last_txns.as_ref());
         let mut others: Vec<String> =
             self.monitor.violations().iter().map(ToString::to_string).collect();
         others.extend(outcome.err().map(|error| format!("{error:#}")));
         // Ignore errors when writing the dumps, because the report already lists the violations.
-        if !judgement.violations.is_empty() || !others.is_empty() {
-            let text = format!("{}\n{}", judgement.violations.join("\n"), judgement.written_out);
+        if !raw_result.violations.is_empty() || !others.is_empty() {
+            let text = format!("{}\n{}", raw_result.violations.join("\n"), raw_result.dump);
             let _ = std::fs::write(self.options.dir.join("history.txt"), text);
         }
-        if of_txns != TxnCheckResult::default() || !others.is_empty() {
-            let _ =
-                std::fs::write(self.options.dir.join("transactions.txt"), self.txns.written_out());
+        if txn_result != TxnCheckResult::default() || !others.is_empty() {
+            let _ = std::fs::write(self.options.dir.join("transactions.txt"), self.txns.dump());
         }
-        report.finish(judgement, &of_txns, &others);
+        report.finish(raw_result, &txn_result, &others);
         report
     }
 
@@ -429,22 +434,22 @@ impl Run {
     ) -> anyhow::Result<()> {
         let begin = Instant::now();
         loop {
-            let region = regions.of(RAW, key).context("no cached region contains the key")?;
-            let begun = self.recorder.begin(HARNESS_TASK, key, Action::Read);
-            match store.get(&region, key.clone(), ReadAs::Replica, SERVES_WITHIN).await {
+            let region = regions.locate(RAW, key).context("no cached region contains the key")?;
+            let invocation = self.recorder.begin(HARNESS_TASK, key, Action::Read);
+            match store.get(&region, key.clone(), ReadAs::Replica, AVAILABILITY_TIMEOUT).await {
                 Ok(found) => {
-                    self.recorder.read(begun, found.as_deref());
+                    self.recorder.read(invocation, found.as_deref());
                     return Ok(());
                 }
                 // Retry, because the region may have just split or elected a new leader.
                 Err(failure) => {
-                    self.recorder.failed(begun, &failure);
-                    if SERVES_WITHIN < begin.elapsed() {
+                    self.recorder.failed(invocation, &failure);
+                    if AVAILABILITY_TIMEOUT < begin.elapsed() {
                         bail!("final replica read from {} failed: {failure}", store.node_id);
                     }
                 }
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

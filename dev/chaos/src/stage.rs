@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
     cluster::{Cluster, NodeId, Version},
-    connect::SERVES_WITHIN,
+    connect::AVAILABILITY_TIMEOUT,
     dial::Tinykv,
     direct::{Direct, RAW, ReadAs, Regions},
     disks::Disks,
@@ -25,13 +25,13 @@ use crate::{
 };
 
 /// The timeout of the leader read that tests whether a store is the leader.
-const LEADS_WITHIN: Duration = Duration::from_millis(500);
+const LEADER_READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The polling interval while a region has no leader.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a node may take to exit after a disk failure or after its removal from the cluster.
-pub(crate) const STOPS_WITHIN: Duration = Duration::from_secs(15);
+pub(crate) const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The range of the latency added to slow links, in milliseconds.
 const SLOW_MS: std::ops::Range<u64> = 20..200;
@@ -47,7 +47,7 @@ pub struct Stage {
     /// Measures how long writes are unavailable.
     pub probe: Probe,
     /// Measures how long timestamps are unavailable.
-    pub clock: Probe,
+    pub tso_probe: Probe,
     /// The client for the harness's own requests.
     pub client: Tinykv,
     /// A direct connection to each store. Empty in one-store mode.
@@ -76,13 +76,13 @@ impl Stage {
     /// Starts the write probe and the timestamp probe on `clients`.
     pub(crate) fn start_probes(&mut self, clients: &[Tinykv]) {
         self.probe.start_writes(clients);
-        self.clock.start_timestamps(clients, &self.monitor);
+        self.tso_probe.start_timestamps(clients, &self.monitor);
     }
 
     /// Stops the raw workload and the probes. In-flight operations stay indeterminate.
     pub(crate) async fn stop_load(&mut self) {
         self.probe.stop().await;
-        self.clock.stop().await;
+        self.tso_probe.stop().await;
         if let Some(load) = self.load.take() {
             self.failures.add(load.stop().await);
         }
@@ -96,8 +96,8 @@ impl Stage {
     pub async fn execute(&mut self, nemesis: Nemesis) -> anyhow::Result<Event> {
         let at = Instant::now();
         self.probe.open_window();
-        self.clock.open_window();
-        let whom = match nemesis {
+        self.tso_probe.open_window();
+        let target = match nemesis {
             Nemesis::KillLeader => {
                 let leader = self.leader().await?;
                 self.kill(&[leader]).await?
@@ -125,12 +125,12 @@ impl Stage {
             Nemesis::PowerCutAll => self.power_cut(&self.cluster.stores()).await?,
             Nemesis::SyncFailure => self.sync_failure().await?,
             Nemesis::DiskFull => self.disk_full().await?,
-            Nemesis::Upgrade => self.exchange(Version::Newer).await?,
-            Nemesis::Downgrade => self.exchange(Version::Older).await?,
+            Nemesis::Upgrade => self.switch_version(Version::Newer).await?,
+            Nemesis::Downgrade => self.switch_version(Version::Older).await?,
             Nemesis::RaiseLevel => self.raise_level().await?,
-            Nemesis::KillLeadingScheduler
-            | Nemesis::PauseLeadingScheduler
-            | Nemesis::CutLeadingScheduler => self.lose_leading_scheduler(nemesis).await?,
+            Nemesis::KillSchedulerLeader
+            | Nemesis::PauseSchedulerLeader
+            | Nemesis::PartitionSchedulerLeader => self.lose_scheduler_leader(nemesis).await?,
             Nemesis::ReplaceSchedulers => self.replace_schedulers().await?,
             Nemesis::DrainStore => self.drain_store().await?,
             Nemesis::KillUnderLoad => self.kill_under_load().await?,
@@ -142,14 +142,16 @@ impl Stage {
             Nemesis::DiskNearlyFull => self.disk_nearly_full().await?,
             Nemesis::DiskCompletelyFull => self.disk_completely_full().await?,
         };
-        self.serves().await.with_context(|| format!("after {} {whom}", nemesis.name()))?;
+        self.wait_available()
+            .await
+            .with_context(|| format!("after {} {target}", nemesis.name()))?;
         Ok(Event {
             nemesis: nemesis.name().to_owned(),
-            whom,
+            whom: target,
             at_ms: millis(at.duration_since(self.begin)),
             took_ms: millis(at.elapsed()),
             gap_ms: millis(self.probe.longest_gap()),
-            pause_ms: millis(self.clock.longest_gap()),
+            pause_ms: millis(self.tso_probe.longest_gap()),
         })
     }
 
@@ -158,12 +160,16 @@ impl Stage {
     ///
     /// # Errors
     /// Returns an error if the cluster is unavailable or a node has exited.
-    pub async fn rest(&mut self, next: Instant, (from, to): (u64, u64)) -> anyhow::Result<u64> {
+    pub async fn quiet_period(
+        &mut self,
+        next: Instant,
+        (from, to): (u64, u64),
+    ) -> anyhow::Result<u64> {
         self.probe.open_window();
-        sleep(self.moment(from, to)).await;
+        sleep(self.random_delay(from, to)).await;
         sleep_until(next).await;
         // Check availability now, so that an existing outage is not attributed to the next fault.
-        self.serves().await.context("between faults")?;
+        self.wait_available().await.context("between faults")?;
         Ok(millis(self.probe.longest_gap()))
     }
 
@@ -172,41 +178,41 @@ impl Stage {
         stores[self.rng.usize(0..stores.len())]
     }
 
-    pub(crate) fn moment(&mut self, from: u64, to: u64) -> Duration {
+    pub(crate) fn random_delay(&mut self, from: u64, to: u64) -> Duration {
         Duration::from_millis(self.rng.u64(from..to))
     }
 
     /// Finds the leader of the probe's region, which is the store that accepts a leader read.
     async fn leader(&self) -> anyhow::Result<NodeId> {
         let begin = Instant::now();
-        while begin.elapsed() < SERVES_WITHIN {
-            if let Some(region) = self.regions.of(RAW, &PROBE_KEY) {
+        while begin.elapsed() < AVAILABILITY_TIMEOUT {
+            if let Some(region) = self.regions.locate(RAW, &PROBE_KEY) {
                 for store in &self.direct {
-                    let read = store.get(&region, PROBE_KEY, ReadAs::Leader, LEADS_WITHIN);
+                    let read = store.get(&region, PROBE_KEY, ReadAs::Leader, LEADER_READ_TIMEOUT);
                     if read.await.is_ok() {
                         return Ok(store.node_id);
                     }
                 }
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(LEADER_POLL_INTERVAL).await;
         }
-        bail!("the probe's region had no leader for {SERVES_WITHIN:?}")
+        bail!("the probe's region had no leader for {AVAILABILITY_TIMEOUT:?}")
     }
 
     /// Waits until all started nodes are ready and both probes succeed. Fails if a node has exited
     /// unexpectedly.
-    pub(crate) async fn serves(&mut self) -> anyhow::Result<()> {
-        self.network.know(&self.cluster);
+    pub(crate) async fn wait_available(&mut self) -> anyhow::Result<()> {
+        self.network.update_pids(&self.cluster);
         self.cluster.ready().await?;
-        if !self.probe.answers_within(SERVES_WITHIN).await {
-            bail!("writes were unavailable for {SERVES_WITHIN:?} with all nodes running");
+        if !self.probe.succeeds_within(AVAILABILITY_TIMEOUT).await {
+            bail!("writes were unavailable for {AVAILABILITY_TIMEOUT:?} with all nodes running");
         }
-        if !self.clock.answers_within(SERVES_WITHIN).await {
-            bail!("the TSO was unavailable for {SERVES_WITHIN:?} with all nodes running");
+        if !self.tso_probe.succeeds_within(AVAILABILITY_TIMEOUT).await {
+            bail!("the TSO was unavailable for {AVAILABILITY_TIMEOUT:?} with all nodes running");
         }
-        let ended = self.cluster.ended_by_themselves().await?;
-        if !ended.is_empty() {
-            bail!("{}", ended.join("\n"));
+        let exited = self.cluster.reap_unexpected_exits().await?;
+        if !exited.is_empty() {
+            bail!("{}", exited.join("\n"));
         }
         Ok(())
     }
@@ -215,45 +221,47 @@ impl Stage {
         for node_id in node_ids {
             self.cluster.start(*node_id)?;
         }
-        self.network.know(&self.cluster);
+        self.network.update_pids(&self.cluster);
         Ok(())
     }
 
     async fn kill(&mut self, node_ids: &[NodeId]) -> anyhow::Result<String> {
         self.cluster.kill(node_ids)?;
-        sleep(self.moment(100, 2500)).await;
+        sleep(self.random_delay(100, 2500)).await;
         self.start(node_ids)?;
         Ok(names(node_ids))
     }
 
     pub(crate) async fn pause(&mut self, node_id: NodeId, max_ms: u64) -> anyhow::Result<String> {
         self.cluster.process(node_id)?.pause()?;
-        let moment = self.moment(500, max_ms);
-        sleep(moment).await;
+        let delay = self.random_delay(500, max_ms);
+        sleep(delay).await;
         self.cluster.process(node_id)?.resume()?;
-        Ok(format!("{node_id} for {} ms", moment.as_millis()))
+        Ok(format!("{node_id} for {} ms", delay.as_millis()))
     }
 
     async fn kill_scheduler(&mut self) -> anyhow::Result<String> {
         let schedulers = self.cluster.schedulers();
         self.cluster.kill(&schedulers)?;
-        let moment = self.moment(500, 3000);
-        sleep(moment).await;
+        let delay = self.random_delay(500, 3000);
+        sleep(delay).await;
         // Stores must keep serving writes without the scheduler.
-        if !self.probe.answers_within(SERVES_WITHIN).await {
-            bail!("writes were unavailable for {SERVES_WITHIN:?} while the scheduler was down");
+        if !self.probe.succeeds_within(AVAILABILITY_TIMEOUT).await {
+            bail!(
+                "writes were unavailable for {AVAILABILITY_TIMEOUT:?} while the scheduler was down"
+            );
         }
         self.start(&schedulers)?;
-        Ok(format!("for {} ms", moment.as_millis()))
+        Ok(format!("for {} ms", delay.as_millis()))
     }
 
     async fn rolling_restart(&mut self) -> anyhow::Result<String> {
         for node_id in self.cluster.stores() {
             self.cluster.stop(node_id).await?;
             self.start(&[node_id])?;
-            self.serves().await?;
+            self.wait_available().await?;
             // Let this store catch up before restarting the next one.
-            sleep(self.moment(300, 600)).await;
+            sleep(self.random_delay(300, 600)).await;
         }
         Ok(names(&self.cluster.stores()))
     }
@@ -263,21 +271,21 @@ impl Stage {
         let (stores, schedulers) = (self.cluster.stores(), self.cluster.schedulers());
         let partition = partition(center, &stores, &schedulers, &mut self.rng);
         let flow = if partition.is_slow {
-            Flow::Slow(self.moment(SLOW_MS.start, SLOW_MS.end))
+            Flow::Slow(self.random_delay(SLOW_MS.start, SLOW_MS.end))
         } else {
             Flow::Cut
         };
         for (from, to) in partition.links {
             self.network.set(from, to, flow);
         }
-        sleep(self.moment(1500, 4500)).await;
+        sleep(self.random_delay(1500, 4500)).await;
         self.network.heal();
         Ok(partition.name)
     }
 
     async fn power_cut(&mut self, node_ids: &[NodeId]) -> anyhow::Result<String> {
         // Kill the stores before cutting the power. An fsync that is in progress during the file
-        // system shutdown may falsely succeed (docs/TESTING.md). A live store would then
+        // system shutdown may falsely succeed (docs/internals/testing.md). A live store would then
         // acknowledge lost entries to its peers.
         self.cluster.kill(node_ids)?;
         let disks = self.disks()?;
@@ -287,7 +295,7 @@ impl Stage {
         for node_id in node_ids {
             disks.remount(*node_id)?;
         }
-        sleep(self.moment(100, 1500)).await;
+        sleep(self.random_delay(100, 1500)).await;
         self.start(node_ids)?;
         Ok(names(node_ids))
     }
@@ -297,7 +305,7 @@ impl Stage {
         // Pause the store during the power cut, so that no in-progress fsync can falsely succeed.
         let process = self.cluster.process(node_id)?;
         process.pause()?;
-        process.stands_still(STOPS_WITHIN).await?;
+        process.wait_stopped(EXIT_TIMEOUT).await?;
         self.disks()?.cut_power(node_id)?;
         self.cluster.process(node_id)?.resume()?;
         let status = self.await_exit_on_disk_failure(node_id).await?;
@@ -311,14 +319,17 @@ impl Stage {
         &mut self,
         node_id: NodeId,
     ) -> anyhow::Result<ExitStatus> {
-        let Some(status) = self.cluster.process(node_id)?.ended(STOPS_WITHIN).await? else {
-            bail!("{node_id} did not exit within {STOPS_WITHIN:?} of its disk failure");
+        let Some(status) = self.cluster.process(node_id)?.wait_exit(EXIT_TIMEOUT).await? else {
+            bail!("{node_id} did not exit within {EXIT_TIMEOUT:?} of its disk failure");
         };
         if status.success() {
-            bail!("{node_id} should exit with an error after its disk failed, but exited with {status}");
+            bail!(
+                "{node_id} should exit with an error after its disk failed, but exited with \
+                 {status}"
+            );
         }
         // The process has been reaped, so drop its handle.
-        self.cluster.forget(node_id);
+        self.cluster.mark_exited(node_id);
         Ok(status)
     }
 
@@ -328,30 +339,30 @@ impl Stage {
 
     async fn disk_full(&mut self) -> anyhow::Result<String> {
         let node_id = if self.rng.bool() { self.leader().await? } else { self.any_store() };
-        let to_the_last_byte = self.rng.u32(0..3) == 0;
+        let completely = self.rng.u32(0..3) == 0;
         let disks = self.disks()?;
-        disks.fill(node_id, to_the_last_byte)?;
-        sleep(self.moment(1000, 3000)).await;
-        let mut how = if to_the_last_byte { "completely full" } else { "nearly full" }.to_owned();
-        let ended = self.cluster.process(node_id)?.ended(Duration::ZERO).await?;
-        if let Some(status) = ended {
+        disks.fill(node_id, completely)?;
+        sleep(self.random_delay(1000, 3000)).await;
+        let mut details = if completely { "completely full" } else { "nearly full" }.to_owned();
+        let exited = self.cluster.process(node_id)?.wait_exit(Duration::ZERO).await?;
+        if let Some(status) = exited {
             // A store may exit on a completely full disk to avoid a partial write. It must keep
             // running on a nearly full one.
-            if !to_the_last_byte {
+            if !completely {
                 bail!("{node_id} exited with {status} although its disk had free space");
             }
-            how = format!("{how}, exited with {status}");
-            self.cluster.forget(node_id);
+            details = format!("{details}, exited with {status}");
+            self.cluster.mark_exited(node_id);
         } else if self.rng.bool() {
             // Also test recovery from a crash that happened while the disk was full.
             self.cluster.kill(&[node_id])?;
-            how += ", killed";
+            details += ", killed";
         }
         self.disks()?.free(node_id)?;
-        if !self.cluster.runs(node_id) {
+        if !self.cluster.is_running(node_id) {
             self.start(&[node_id])?;
         }
-        Ok(format!("{node_id} {how}"))
+        Ok(format!("{node_id} {details}"))
     }
 }
 
@@ -359,7 +370,7 @@ impl Stage {
 impl Stage {
     /// Restarts every node with `version`, one at a time in random order. Each node is randomly
     /// stopped with SIGTERM or SIGKILL.
-    async fn exchange(&mut self, version: Version) -> anyhow::Result<String> {
+    async fn switch_version(&mut self, version: Version) -> anyhow::Result<String> {
         let mut node_ids = self.cluster.node_ids();
         self.rng.shuffle(&mut node_ids);
         for node_id in &node_ids {
@@ -370,8 +381,10 @@ impl Stage {
             }
             self.cluster.node_mut(*node_id).version = version;
             self.start(&[*node_id])?;
-            self.serves().await.with_context(|| format!("after changing the version of {node_id}"))?;
-            sleep(self.moment(500, 2000)).await;
+            self.wait_available()
+                .await
+                .with_context(|| format!("after changing the version of {node_id}"))?;
+            sleep(self.random_delay(500, 2000)).await;
         }
         Ok(names(&node_ids))
     }
@@ -381,20 +394,23 @@ impl Stage {
     async fn raise_level(&mut self) -> anyhow::Result<String> {
         let begin = Instant::now();
         // Retry, because stores only report their supported level to the scheduler periodically.
-        while let Err(error) = self.cluster.ask(&["level", "raise"]) {
-            if SERVES_WITHIN < begin.elapsed() {
+        while let Err(error) = self.cluster.run_cli(&["level", "raise"]) {
+            if AVAILABILITY_TIMEOUT < begin.elapsed() {
                 return Err(error.context("cannot raise the feature level"));
             }
-            sleep(self.moment(300, 600)).await;
+            sleep(self.random_delay(300, 600)).await;
         }
         let node_id = self.any_store();
         self.cluster.stop(node_id).await?;
         self.cluster.node_mut(node_id).version = Version::Older;
         self.start(&[node_id])?;
-        let Some(status) = self.cluster.process(node_id)?.ended(STOPS_WITHIN).await? else {
-            bail!("{node_id} kept running on a version that does not support the cluster's feature level");
+        let Some(status) = self.cluster.process(node_id)?.wait_exit(EXIT_TIMEOUT).await? else {
+            bail!(
+                "{node_id} kept running on a version that does not support the cluster's feature \
+                 level"
+            );
         };
-        self.cluster.forget(node_id);
+        self.cluster.mark_exited(node_id);
         self.cluster.node_mut(node_id).version = Version::Newer;
         self.start(&[node_id])?;
         Ok(format!("{node_id} failed to start on the older version as expected ({status})"))

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use check::transactions::{Judgement, Key, NOBODY, Transactions, Writer};
+use check::transactions::{CheckResult, Key, NO_WRITER, Transactions, Writer};
 
 use crate::{
     kv::Failure,
@@ -25,7 +25,7 @@ pub const ACCOUNTS: Key = 32;
 pub const KEYS: Key = 40;
 
 /// The initial balance of each account.
-pub const AMOUNT: i64 = 100;
+pub const INITIAL_BALANCE: i64 = 100;
 
 /// Returns the key with the given number. Keys sort by number.
 pub fn key(number: Key) -> Bytes {
@@ -34,14 +34,14 @@ pub fn key(number: Key) -> Bytes {
 
 /// The decoded value of an account or counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct TxnValue {
     /// The transaction that wrote the value, or [`NO_WRITER`] if the key is absent.
     pub writer: Writer,
     /// The balance or count, or 0 if the key is absent.
     pub amount: i64,
 }
 
-impl Held {
+impl TxnValue {
     /// Encodes the value for the key `number`.
     pub fn bytes(self, number: Key) -> Bytes {
         let amount = self.amount.to_be_bytes();
@@ -50,15 +50,15 @@ impl Held {
     }
 
     /// Decodes a value read from the key `number`. Returns a violation if it is corrupt.
-    fn read(number: Key, found: Option<&[u8]>) -> Result<Held, Violation> {
-        let Some(bytes) = found else { return Ok(Held { writer: NOBODY, amount: 0 }) };
+    fn read(number: Key, found: Option<&[u8]>) -> Result<TxnValue, Violation> {
+        let Some(bytes) = found else { return Ok(TxnValue { writer: NO_WRITER, amount: 0 }) };
         let key = key(number);
-        let damaged = || Violation::Corrupt { key: key.clone(), len: bytes.len() };
-        let (amount, rest) = bytes.split_first_chunk::<8>().ok_or_else(damaged)?;
+        let corrupt = || Violation::Corrupt { key: key.clone(), len: bytes.len() };
+        let (amount, rest) = bytes.split_first_chunk::<8>().ok_or_else(corrupt)?;
         let name: Bytes = [&key[..], amount].concat().into();
         match decode(&name, Some(rest)) {
-            Ok(Some(writer)) => Ok(Held { writer, amount: i64::from_be_bytes(*amount) }),
-            _ => Err(damaged()),
+            Ok(Some(writer)) => Ok(TxnValue { writer, amount: i64::from_be_bytes(*amount) }),
+            _ => Err(corrupt()),
         }
     }
 }
@@ -123,16 +123,16 @@ impl TxnRecorder {
     /// Decodes a value from the key `number` without recording a snapshot read. This suits locking
     /// reads, whose read timestamp is unknown. Reports a violation and returns `None` if the value
     /// is corrupt.
-    pub fn held(&self, number: Key, found: Option<&[u8]>) -> Option<Held> {
-        let held = Held::read(number, found);
+    pub fn decode_value(&self, number: Key, found: Option<&[u8]>) -> Option<TxnValue> {
+        let held = TxnValue::read(number, found);
         held.map_err(|violation| self.monitor.report(violation)).ok()
     }
 
     /// Records a snapshot read of the key `number` at `ts`. Returns `None` if the value is corrupt.
-    pub fn read(&self, ts: u64, number: Key, found: Option<&[u8]>) -> Option<Held> {
-        let held = self.held(number, found)?;
-        self.state().all.read(ts, number, held.writer);
-        Some(held)
+    pub fn read(&self, ts: u64, number: Key, found: Option<&[u8]>) -> Option<TxnValue> {
+        let value = self.decode_value(number, found)?;
+        self.state().all.read(ts, number, value.writer);
+        Some(value)
     }
 
     /// Records a read of all keys at `ts` and checks the total balance. Returns the last writer of
@@ -141,15 +141,16 @@ impl TxnRecorder {
         let mut writers = BTreeMap::new();
         let mut sum = 0;
         for (number, found) in (0..).zip(found) {
-            let held = self.read(ts, number, found.as_deref())?;
-            writers.insert(number, held.writer);
-            sum += if number < ACCOUNTS { held.amount } else { 0 };
+            let value = self.read(ts, number, found.as_deref())?;
+            writers.insert(number, value.writer);
+            sum += if number < ACCOUNTS { value.amount } else { 0 };
         }
         self.state().counts.snapshots += 1;
-        let wanted = i64::from(ACCOUNTS) * AMOUNT;
-        if sum != wanted {
-            let what = format!("the total balance at timestamp {ts} is {sum}, expected {wanted}");
-            self.state().all.report("the total balance is constant", what);
+        let expected = i64::from(ACCOUNTS) * INITIAL_BALANCE;
+        if sum != expected {
+            let message =
+                format!("the total balance at timestamp {ts} is {sum}, expected {expected}");
+            self.state().all.report("the total balance is constant", message);
         }
         Some(writers)
     }
@@ -172,7 +173,7 @@ impl TxnRecorder {
 
     /// Records a failed commit. The transaction stays indeterminate unless the failure is definite.
     pub fn failed(&self, writer: Writer, failure: &Failure) {
-        if failure.is_certain() {
+        if failure.is_definite() {
             self.aborted(writer);
         }
     }
@@ -186,8 +187,8 @@ impl TxnRecorder {
     }
 
     /// Reports a violation to the monitor.
-    pub fn report(&self, what: String) {
-        self.monitor.report(Violation::Misbehaved(what));
+    pub fn report(&self, message: String) {
+        self.monitor.report(Violation::Other(message));
     }
 
     /// Returns the current transaction counts.
@@ -198,16 +199,16 @@ impl TxnRecorder {
     /// Runs the snapshot isolation checker. `last` is the timestamp of the final snapshot and the
     /// last writer of each key in it. Without a final snapshot, only the anomalies already detected
     /// are returned.
-    pub fn judge(&self, last: Option<&(u64, BTreeMap<Key, Writer>)>) -> Judgement {
+    pub fn check(&self, last: Option<&(u64, BTreeMap<Key, Writer>)>) -> CheckResult {
         let mut state = self.state();
         match last {
-            Some((ts, last)) => state.all.judge(*ts, last),
-            None => Judgement { lost: Vec::new(), anomalies: state.all.reported().to_vec() },
+            Some((ts, last)) => state.all.check(*ts, last),
+            None => CheckResult { lost: Vec::new(), anomalies: state.all.reported().to_vec() },
         }
     }
 
     /// Formats the history with one transaction per line.
-    pub fn written_out(&self) -> String {
+    pub fn dump(&self) -> String {
         self.state().all.lines().map(|line| line + "\n").collect()
     }
 }
@@ -217,32 +218,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_says_who_wrote_how_much_where() {
-        let held = Held { writer: 7, amount: -3 };
-        let bytes = held.bytes(1);
-        assert_eq!(Held::read(1, Some(&bytes)), Ok(held));
-        let nothing = Held { writer: NOBODY, amount: 0 };
-        assert_eq!(Held::read(1, None), Ok(nothing));
-        assert!(Held::read(2, Some(&bytes)).is_err(), "a value of another key should be corrupt");
+    fn value_encodes_writer_amount_and_key() {
+        let value = TxnValue { writer: 7, amount: -3 };
+        let bytes = value.bytes(1);
+        assert_eq!(TxnValue::read(1, Some(&bytes)), Ok(value));
+        let nothing = TxnValue { writer: NO_WRITER, amount: 0 };
+        assert_eq!(TxnValue::read(1, None), Ok(nothing));
+        assert!(
+            TxnValue::read(2, Some(&bytes)).is_err(),
+            "a value of another key should be corrupt"
+        );
         let other = [&4_i64.to_be_bytes()[..], &bytes[8..]].concat();
-        assert!(Held::read(1, Some(&other)).is_err(), "a value with a changed amount should be corrupt");
-        assert!(Held::read(1, Some(&bytes[..7])).is_err(), "a torn value should be corrupt");
+        assert!(
+            TxnValue::read(1, Some(&other)).is_err(),
+            "a value with a changed amount should be corrupt"
+        );
+        assert!(TxnValue::read(1, Some(&bytes[..7])).is_err(), "a torn value should be corrupt");
     }
 
     #[test]
-    fn money_that_comes_from_nowhere_is_an_anomaly() {
+    fn changed_total_balance_is_an_anomaly() {
         let recorder = TxnRecorder::new(Monitor::default());
         let writer = recorder.begin(0, 1);
-        let changes: Vec<(Key, Writer)> = (0..KEYS).map(|number| (number, NOBODY)).collect();
+        let changes: Vec<(Key, Writer)> = (0..KEYS).map(|number| (number, NO_WRITER)).collect();
         recorder.sent(writer, &changes);
         recorder.committed(writer, 2);
         let found = |amount| -> Vec<Option<Bytes>> {
-            (0..KEYS).map(|number| Some(Held { writer, amount }.bytes(number))).collect()
+            (0..KEYS).map(|number| Some(TxnValue { writer, amount }.bytes(number))).collect()
         };
-        let last = (3, recorder.snapshot(3, &found(AMOUNT)).unwrap());
-        assert_eq!(recorder.judge(Some(&last)), Judgement::default());
-        recorder.snapshot(5, &found(AMOUNT + 1)).unwrap();
-        assert_eq!(recorder.judge(Some(&last)).anomalies.len(), 1);
-        assert_eq!(recorder.judge(None).anomalies.len(), 1);
+        let last = (3, recorder.snapshot(3, &found(INITIAL_BALANCE)).unwrap());
+        assert_eq!(recorder.check(Some(&last)), CheckResult::default());
+        recorder.snapshot(5, &found(INITIAL_BALANCE + 1)).unwrap();
+        assert_eq!(recorder.check(Some(&last)).anomalies.len(), 1);
+        assert_eq!(recorder.check(None).anomalies.len(), 1);
     }
 }

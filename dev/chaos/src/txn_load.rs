@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use check::transactions::{Key, NOBODY, Writer};
+use check::transactions::{Key, NO_WRITER, Writer};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -18,35 +18,35 @@ use tokio::{
 };
 
 use crate::{
-    kv::{Answer, Failure},
+    kv::{CallResult, Failure},
     load::{Profile, Tally},
-    txn_history::{ACCOUNTS, AMOUNT, Held, KEYS, TxnRecorder, key},
-    txns::{CommitMode, Locking, Look, Txn, Txns},
+    txn_history::{ACCOUNTS, INITIAL_BALANCE, KEYS, TxnRecorder, TxnValue, key},
+    txns::{CommitMode, Locking, ReadMethod, Txn, Txns},
 };
 
 /// The number of hot accounts.
 const HOT_ACCOUNTS: Key = 4;
 
 /// The maximum number of keys in a transfer.
-const KEYS_AT_ONCE: usize = 5;
+const TRANSFER_KEYS_MAX: usize = 5;
 
 /// The number of keys per transaction during initialisation.
-const FILLED_AT_ONCE: usize = 8;
+const FILL_BATCH: usize = 8;
 
 /// The timeout after which a client abandons its transaction. It is longer than any injected pause
 /// or partition.
-const LIFE_MAX: Duration = Duration::from_secs(30);
+const TXN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum delay between the start of a commit and a simulated client crash.
-const DEATH_MAX: Duration = Duration::from_millis(20);
+const CRASH_DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// The interval between the snapshot reads that resolve leftover locks, so that the GC safe point
 /// can advance.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const GC_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How far the GC safe point lags. It exceeds the lifetime of a transaction plus any delay of its
 /// last request.
-const KEPT_FOR: Duration = Duration::from_secs(60);
+const GC_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A running transactional workload.
 #[derive(Debug)]
@@ -76,7 +76,7 @@ impl TxnLoad {
             }
         }
         if let Some(client) = clients.first() {
-            tasks.spawn(let_go(client.clone(), recorder.clone(), stopped));
+            tasks.spawn(advance_safe_point(client.clone(), recorder.clone(), stopped));
         }
         TxnLoad { stop, tasks }
     }
@@ -97,18 +97,18 @@ impl TxnLoad {
 ///
 /// # Errors
 /// Returns an error if a transaction fails. It is safe to call this again.
-pub async fn fill<T: Txns>(txns: &T, recorder: &TxnRecorder) -> Answer<()> {
+pub async fn fill<T: Txns>(txns: &T, recorder: &TxnRecorder) -> CallResult<()> {
     let numbers: Vec<Key> = (0..KEYS).collect();
-    for numbers in numbers.chunks(FILLED_AT_ONCE) {
+    for numbers in numbers.chunks(FILL_BATCH) {
         let newest = recorder.newest_commit();
         let mut txn = txns.begin(Locking::Optimistic, CommitMode::default()).await?;
         let writer = recorder.begin(newest, txn.start_ts());
         let mut changes = Vec::new();
         for number in numbers.iter().copied() {
             if txn.get(key(number)).await?.is_none() {
-                changes.push((number, NOBODY));
-                let amount = if number < ACCOUNTS { AMOUNT } else { 0 };
-                txn.put(key(number), Held { writer, amount }.bytes(number)).await?;
+                changes.push((number, NO_WRITER));
+                let amount = if number < ACCOUNTS { INITIAL_BALANCE } else { 0 };
+                txn.put(key(number), TxnValue { writer, amount }.bytes(number)).await?;
             }
         }
         if !changes.is_empty() {
@@ -122,17 +122,17 @@ pub async fn fill<T: Txns>(txns: &T, recorder: &TxnRecorder) -> Answer<()> {
 ///
 /// # Errors
 /// Returns an error if the read fails or a value is corrupt.
-pub async fn look<T: Txns>(
+pub async fn read_snapshot<T: Txns>(
     txns: &T,
     recorder: &TxnRecorder,
-    how: Look,
-) -> Answer<(u64, BTreeMap<Key, Writer>)> {
+    method: ReadMethod,
+) -> CallResult<(u64, BTreeMap<Key, Writer>)> {
     let newest = recorder.newest_commit();
     let keys: Vec<_> = (0..KEYS).map(key).collect();
-    let (ts, found) = txns.look(&keys, how).await?;
+    let (ts, found) = txns.read_snapshot(&keys, method).await?;
     recorder.timestamp(newest, ts);
-    let damaged = || Failure::Unknown("corrupt value".into());
-    Ok((ts, recorder.snapshot(ts, &found).ok_or_else(damaged)?))
+    let corrupt = || Failure::Unknown("corrupt value".into());
+    Ok((ts, recorder.snapshot(ts, &found).ok_or_else(corrupt)?))
 }
 
 /// Commits a transaction and records the outcome.
@@ -141,11 +141,13 @@ async fn commit<T: Txn>(
     recorder: &TxnRecorder,
     writer: Writer,
     changes: &[(Key, Writer)],
-) -> Answer<()> {
+) -> CallResult<()> {
     recorder.sent(writer, changes);
     match txn.commit().await {
         Ok(Some(commit_ts)) => recorder.committed(writer, commit_ts),
-        Ok(None) => recorder.report(format!("transaction {writer} has writes, but its commit reported it as read-only")),
+        Ok(None) => recorder.report(format!(
+            "transaction {writer} has writes, but its commit reported it as read-only"
+        )),
         Err(failure) => {
             recorder.failed(writer, &failure);
             return Err(failure);
@@ -158,27 +160,27 @@ async fn commit<T: Txn>(
 ///
 /// A snapshot read of all keys resolves the locks of transactions that may have committed before
 /// its timestamp. Only then may GC remove the records that decide those transactions.
-async fn let_go<T: Txns>(
+async fn advance_safe_point<T: Txns>(
     txns: T,
     recorder: TxnRecorder,
     mut stopped: watch::Receiver<bool>,
 ) -> Tally {
     let mut tally = Tally::default();
-    let mut looked: VecDeque<(Instant, u64)> = VecDeque::new();
+    let mut snapshots: VecDeque<(Instant, u64)> = VecDeque::new();
     while !*stopped.borrow() {
-        match look(&txns, &recorder, Look::Batch).await {
-            Ok((ts, _)) => looked.push_back((Instant::now(), ts)),
-            Err(failure) => tally.take(Err(failure), &stopped),
+        match read_snapshot(&txns, &recorder, ReadMethod::Batch).await {
+            Ok((ts, _)) => snapshots.push_back((Instant::now(), ts)),
+            Err(failure) => tally.record(Err(failure), &stopped),
         }
         let mut safe_point = None;
-        while let Some((_, ts)) = looked.pop_front_if(|(when, _)| KEPT_FOR < when.elapsed()) {
+        while let Some((_, ts)) = snapshots.pop_front_if(|(when, _)| GC_LIFETIME < when.elapsed()) {
             safe_point = Some(ts);
         }
         if let Some(ts) = safe_point {
             // After a failure, the next update advances the safe point further.
-            tally.take(txns.let_go(ts).await, &stopped);
+            tally.record(txns.advance_safe_point(ts).await, &stopped);
         }
-        let _ = timeout(LOOK_EVERY, stopped.wait_for(|stopped| *stopped)).await;
+        let _ = timeout(GC_INTERVAL, stopped.wait_for(|stopped| *stopped)).await;
     }
     tally
 }
@@ -194,9 +196,9 @@ struct Task<T> {
 /// How a transaction ends after it has buffered its writes.
 enum End {
     Commit,
-    TakenBack,
+    Rollback,
     /// The client crashes this long after it starts to commit.
-    Death(Duration),
+    Crash(Duration),
 }
 
 impl<T: Txns> Task<T> {
@@ -205,14 +207,15 @@ impl<T: Txns> Task<T> {
         while !*self.stopped.borrow() {
             let result = match self.rng.u32(0..100) {
                 0..50 => self.transfer().await,
-                50..75 => self.step().await,
+                50..75 => self.increment().await,
                 _ => {
-                    let how = [Look::Gets, Look::Batch, Look::Scan][self.rng.usize(0..3)];
-                    look(&self.txns, &self.recorder, how).await.map(|_| ())
+                    let method = [ReadMethod::Gets, ReadMethod::Batch, ReadMethod::Scan]
+                        [self.rng.usize(0..3)];
+                    read_snapshot(&self.txns, &self.recorder, method).await.map(|_| ())
                 }
             };
             let has_failed = result.is_err();
-            tally.take(result, &self.stopped);
+            tally.record(result, &self.stopped);
             self.profile.pause(&mut self.rng, &mut self.stopped, has_failed).await;
         }
         tally
@@ -220,8 +223,8 @@ impl<T: Txns> Task<T> {
 
     /// Transfers money from one account to several others. Sometimes one of the accounts is only
     /// locked, not written.
-    async fn transfer(&mut self) -> Answer<()> {
-        let count = if self.rng.u32(0..4) < 3 { 2 } else { self.rng.usize(3..=KEYS_AT_ONCE) };
+    async fn transfer(&mut self) -> CallResult<()> {
+        let count = if self.rng.u32(0..4) < 3 { 2 } else { self.rng.usize(3..=TRANSFER_KEYS_MAX) };
         let mut accounts: Vec<Key> = Vec::new();
         while accounts.len() < count {
             // The hot accounts are evenly spaced, so that they fall into different regions.
@@ -242,28 +245,29 @@ impl<T: Txns> Task<T> {
     }
 
     /// Increments a random counter.
-    async fn step(&mut self) -> Answer<()> {
+    async fn increment(&mut self) -> CallResult<()> {
         let counter = self.rng.u32(ACCOUNTS..KEYS);
         self.change(&[(counter, 1)]).await
     }
 
-    async fn change(&mut self, by: &[(Key, i64)]) -> Answer<()> {
+    async fn change(&mut self, by: &[(Key, i64)]) -> CallResult<()> {
         let locking = [Locking::Optimistic, Locking::Pessimistic][self.rng.usize(0..2)];
         let modes = [CommitMode::OnePhase, CommitMode::Async, CommitMode::TwoPhase];
         let mode = modes[self.rng.usize(0..modes.len())];
         let end = match (locking, self.rng.u32(0..4000)) {
-            (_, 0..100) => End::TakenBack,
+            (_, 0..100) => End::Rollback,
             // Crashes are rare, because the leftover locks block other transactions for seconds.
             // Pessimistic locks block them the longest.
             (Locking::Pessimistic, 100) | (Locking::Optimistic, 100..112) => {
-                End::Death(DEATH_MAX.mul_f64(self.rng.f64()))
+                End::Crash(CRASH_DELAY_MAX.mul_f64(self.rng.f64()))
             }
             _ => End::Commit,
         };
         let changing = change(&self.txns, &self.recorder, by, locking, mode, end);
         // A timeout drops the transaction, which also acts as a client crash.
-        let late = |_| Err(Failure::Unknown(format!("transaction timed out after {LIFE_MAX:?}")));
-        timeout(LIFE_MAX, changing).await.unwrap_or_else(late)
+        let timed_out =
+            |_| Err(Failure::Unknown(format!("transaction timed out after {TXN_TIMEOUT:?}")));
+        timeout(TXN_TIMEOUT, changing).await.unwrap_or_else(timed_out)
     }
 }
 
@@ -276,7 +280,7 @@ async fn change<T: Txns>(
     locking: Locking,
     mode: CommitMode,
     end: End,
-) -> Answer<()> {
+) -> CallResult<()> {
     let newest = recorder.newest_commit();
     let mut txn = txns.begin(locking, mode).await?;
     let writer = recorder.begin(newest, txn.start_ts());
@@ -289,13 +293,13 @@ async fn change<T: Txns>(
     };
     match end {
         End::Commit => commit(txn, recorder, writer, &changes).await,
-        End::TakenBack => {
+        End::Rollback => {
             recorder.sent(writer, &changes);
             txn.rollback();
             recorder.aborted(writer);
             Ok(())
         }
-        End::Death(after) => {
+        End::Crash(after) => {
             let _ = timeout(after, commit(txn, recorder, writer, &changes)).await;
             Ok(())
         }
@@ -310,22 +314,22 @@ async fn prepare<T: Txn>(
     writer: Writer,
     by: &[(Key, i64)],
     locking: Locking,
-) -> Answer<Vec<(Key, Writer)>> {
+) -> CallResult<Vec<(Key, Writer)>> {
     let mut changes = Vec::new();
     for (number, by) in by.iter().copied() {
         let found = match locking {
             Locking::Optimistic if by != 0 => txn.get(key(number)).await?,
             _ => txn.get_for_update(key(number)).await?,
         };
-        let held = match locking {
+        let current = match locking {
             Locking::Optimistic => recorder.read(txn.start_ts(), number, found.as_deref()),
             // A locking read returns the latest value, so there is no snapshot timestamp to record.
-            Locking::Pessimistic => recorder.held(number, found.as_deref()),
+            Locking::Pessimistic => recorder.decode_value(number, found.as_deref()),
         };
-        let held = held.ok_or_else(|| Failure::Unknown("corrupt value".into()))?;
+        let current = current.ok_or_else(|| Failure::Unknown("corrupt value".into()))?;
         if by != 0 {
-            changes.push((number, held.writer));
-            let value = Held { writer, amount: held.amount + by }.bytes(number);
+            changes.push((number, current.writer));
+            let value = TxnValue { writer, amount: current.amount + by }.bytes(number);
             txn.put(key(number), value).await?;
         }
     }
@@ -334,7 +338,7 @@ async fn prepare<T: Txn>(
 
 #[cfg(test)]
 mod tests {
-    use check::transactions::Judgement;
+    use check::transactions::CheckResult;
 
     use super::*;
     use crate::{
@@ -343,7 +347,7 @@ mod tests {
     };
 
     /// Runs the workload against a fake with `fault`, reads a final snapshot, and runs the checker.
-    async fn judge(fault: Fault) -> (TxnRecorder, Judgement) {
+    async fn run_and_check(fault: Fault) -> (TxnRecorder, CheckResult) {
         let txns = FakeTxns::new(fault);
         let monitor = Monitor::default();
         let recorder = TxnRecorder::new(monitor.clone());
@@ -356,56 +360,56 @@ mod tests {
             tokio::task::yield_now().await;
         }
         load.stop().await;
-        let last = look(&txns, &recorder, Look::Batch).await.unwrap();
-        let judgement = recorder.judge(Some(&last));
+        let last = read_snapshot(&txns, &recorder, ReadMethod::Batch).await.unwrap();
+        let result = recorder.check(Some(&last));
         assert_eq!(monitor.violations(), []);
-        (recorder, judgement)
+        (recorder, result)
     }
 
     #[tokio::test]
-    async fn honest_transactions_pass() {
-        let (recorder, judgement) = judge(Fault::None).await;
-        assert_eq!(judgement, Judgement::default());
+    async fn correct_transactions_pass() {
+        let (recorder, result) = run_and_check(Fault::None).await;
+        assert_eq!(result, CheckResult::default());
         assert!(100 < recorder.counts().transactions_aborted, "{:?}", recorder.counts());
     }
 
     #[tokio::test]
-    async fn commits_without_answer_are_no_violation() {
-        let (recorder, judgement) = judge(Fault::AnswersNothing).await;
-        assert_eq!(judgement, Judgement::default());
+    async fn indeterminate_commits_are_not_violations() {
+        let (recorder, result) = run_and_check(Fault::IndeterminateCommits).await;
+        assert_eq!(result, CheckResult::default());
         assert_eq!(recorder.counts().transactions, 0);
     }
 
     #[tokio::test]
-    async fn a_planted_loss_is_found() {
-        let (_, judgement) = judge(Fault::ForgetsCommits).await;
-        assert!(!judgement.lost.is_empty());
+    async fn detects_lost_commits() {
+        let (_, result) = run_and_check(Fault::DropsCommits).await;
+        assert!(!result.lost.is_empty());
     }
 
     #[tokio::test]
-    async fn planted_lost_updates_are_found() {
-        let (_, judgement) = judge(Fault::IgnoresConflicts).await;
-        assert!(!judgement.lost.is_empty());
+    async fn detects_lost_updates() {
+        let (_, result) = run_and_check(Fault::IgnoresConflicts).await;
+        assert!(!result.lost.is_empty());
     }
 
     #[tokio::test]
-    async fn planted_halves_are_found() {
-        let (_, judgement) = judge(Fault::HalvesCommits).await;
+    async fn detects_partial_commits() {
+        let (_, result) = run_and_check(Fault::PartialCommits).await;
         let is_sum = |property: &str| property == "the total balance is constant";
-        assert!(judgement.anomalies.iter().any(|found| is_sum(found.property)));
-        assert!(!judgement.lost.is_empty());
+        assert!(result.anomalies.iter().any(|found| is_sum(found.property)));
+        assert!(!result.lost.is_empty());
     }
 
     #[tokio::test]
-    async fn planted_commits_of_what_was_refused_are_found() {
-        let (_, judgement) = judge(Fault::CommitsWhatItRefuses).await;
-        let is_it = |property: &str| property == "rolled-back transactions never take effect";
-        assert!(judgement.anomalies.iter().any(|found| is_it(found.property)));
+    async fn detects_rejected_commits_that_applied() {
+        let (_, result) = run_and_check(Fault::AppliesRejectedCommits).await;
+        let is_rollback = |property: &str| property == "rolled-back transactions never take effect";
+        assert!(result.anomalies.iter().any(|found| is_rollback(found.property)));
     }
 
     #[tokio::test]
-    async fn a_planted_snapshot_that_moves_is_found() {
-        let (_, judgement) = judge(Fault::ReadsNow).await;
-        assert!(!judgement.anomalies.is_empty());
+    async fn detects_non_snapshot_reads() {
+        let (_, result) = run_and_check(Fault::ReadsLatest).await;
+        assert!(!result.anomalies.is_empty());
     }
 }

@@ -8,11 +8,11 @@ use std::future::Future;
 use bytes::Bytes;
 pub use client::txn::{CommitMode, Locking};
 
-use crate::kv::Answer;
+use crate::kv::CallResult;
 
 /// The request type used to read several keys from one snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Look {
+pub enum ReadMethod {
     /// One get per key.
     Gets,
     /// A single batch get.
@@ -31,18 +31,18 @@ pub trait Txns: Clone + Send + Sync + 'static {
         &self,
         locking: Locking,
         mode: CommitMode,
-    ) -> impl Future<Output = Answer<Self::Txn>> + Send;
+    ) -> impl Future<Output = CallResult<Self::Txn>> + Send;
 
     /// Reads `keys` at a fresh timestamp, and returns the timestamp and the values. `keys` must be
     /// sorted, and must include every existing key between the first and the last.
-    fn look(
+    fn read_snapshot(
         &self,
         keys: &[Bytes],
-        how: Look,
-    ) -> impl Future<Output = Answer<(u64, Vec<Option<Bytes>>)>> + Send;
+        method: ReadMethod,
+    ) -> impl Future<Output = CallResult<(u64, Vec<Option<Bytes>>)>> + Send;
 
     /// Advances the GC safe point to `safe_point`.
-    fn let_go(&self, safe_point: u64) -> impl Future<Output = Answer<()>> + Send;
+    fn advance_safe_point(&self, safe_point: u64) -> impl Future<Output = CallResult<()>> + Send;
 }
 
 /// An open transaction. Dropping it simulates a client crash.
@@ -51,17 +51,20 @@ pub trait Txn: Send + Sync + 'static {
     fn start_ts(&self) -> u64;
 
     /// Reads `key` at the start timestamp.
-    fn get(&self, key: Bytes) -> impl Future<Output = Answer<Option<Bytes>>> + Send;
+    fn get(&self, key: Bytes) -> impl Future<Output = CallResult<Option<Bytes>>> + Send;
 
     /// Reads `key` and locks it against concurrent writes until the commit. An optimistic
     /// transaction reads at its start timestamp.
-    fn get_for_update(&mut self, key: Bytes) -> impl Future<Output = Answer<Option<Bytes>>> + Send;
+    fn get_for_update(
+        &mut self,
+        key: Bytes,
+    ) -> impl Future<Output = CallResult<Option<Bytes>>> + Send;
 
     /// Buffers a write of `key` until the commit.
-    fn put(&mut self, key: Bytes, value: Bytes) -> impl Future<Output = Answer<()>> + Send;
+    fn put(&mut self, key: Bytes, value: Bytes) -> impl Future<Output = CallResult<()>> + Send;
 
     /// Commits the transaction. Returns the commit timestamp, or `None` if there were no writes.
-    fn commit(self) -> impl Future<Output = Answer<Option<u64>>> + Send;
+    fn commit(self) -> impl Future<Output = CallResult<Option<u64>>> + Send;
 
     /// Rolls the transaction back.
     fn rollback(self);
@@ -85,17 +88,17 @@ pub(crate) mod fake {
         #[default]
         None,
         /// Acknowledges every fiftieth commit without applying it.
-        ForgetsCommits,
+        DropsCommits,
         /// Applies only the first key of every fiftieth commit.
-        HalvesCommits,
+        PartialCommits,
         /// Applies every fiftieth commit, but reports it as rejected.
-        CommitsWhatItRefuses,
+        AppliesRejectedCommits,
         /// Skips the write conflict check.
         IgnoresConflicts,
         /// Reads the latest values instead of the snapshot.
-        ReadsNow,
+        ReadsLatest,
         /// Reports every commit as indeterminate, and applies half of them.
-        AnswersNothing,
+        IndeterminateCommits,
     }
 
     #[derive(Debug, Default)]
@@ -143,30 +146,34 @@ pub(crate) mod fake {
         locking: Locking,
         /// The buffered writes.
         writes: BTreeMap<Bytes, Bytes>,
-        since: BTreeMap<Bytes, u64>,
+        for_update_ts: BTreeMap<Bytes, u64>,
     }
 
     impl Txns for FakeTxns {
         type Txn = FakeTxn;
 
-        async fn begin(&self, locking: Locking, _: CommitMode) -> Answer<FakeTxn> {
+        async fn begin(&self, locking: Locking, _: CommitMode) -> CallResult<FakeTxn> {
             let (txns, start_ts) = (self.clone(), self.tick());
-            let (writes, since) = (BTreeMap::new(), BTreeMap::new());
-            Ok(FakeTxn { txns, start_ts, locking, writes, since })
+            let (writes, for_update_ts) = (BTreeMap::new(), BTreeMap::new());
+            Ok(FakeTxn { txns, start_ts, locking, writes, for_update_ts })
         }
 
-        async fn look(&self, keys: &[Bytes], _: Look) -> Answer<(u64, Vec<Option<Bytes>>)> {
+        async fn read_snapshot(
+            &self,
+            keys: &[Bytes],
+            _: ReadMethod,
+        ) -> CallResult<(u64, Vec<Option<Bytes>>)> {
             let ts = self.tick();
             let mut found = Vec::new();
             for key in keys {
                 tokio::task::yield_now().await;
-                let moment = if self.fault == Fault::ReadsNow { u64::MAX } else { ts };
-                found.push(self.state().at(key, moment));
+                let read_ts = if self.fault == Fault::ReadsLatest { u64::MAX } else { ts };
+                found.push(self.state().at(key, read_ts));
             }
             Ok((ts, found))
         }
 
-        async fn let_go(&self, _: u64) -> Answer<()> {
+        async fn advance_safe_point(&self, _: u64) -> CallResult<()> {
             Ok(())
         }
     }
@@ -176,35 +183,36 @@ pub(crate) mod fake {
             self.start_ts
         }
 
-        async fn get(&self, key: Bytes) -> Answer<Option<Bytes>> {
+        async fn get(&self, key: Bytes) -> CallResult<Option<Bytes>> {
             tokio::task::yield_now().await;
             Ok(self.txns.state().at(&key, self.start_ts))
         }
 
-        async fn get_for_update(&mut self, key: Bytes) -> Answer<Option<Bytes>> {
+        async fn get_for_update(&mut self, key: Bytes) -> CallResult<Option<Bytes>> {
             if self.locking == Locking::Optimistic {
                 return self.get(key).await;
             }
             tokio::task::yield_now().await;
             let mut state = self.txns.state();
             let now = state.tick();
-            self.since.insert(key.clone(), now);
+            self.for_update_ts.insert(key.clone(), now);
             Ok(state.at(&key, now))
         }
 
-        async fn put(&mut self, key: Bytes, value: Bytes) -> Answer<()> {
+        async fn put(&mut self, key: Bytes, value: Bytes) -> CallResult<()> {
             self.writes.insert(key, value);
             Ok(())
         }
 
-        async fn commit(self) -> Answer<Option<u64>> {
+        async fn commit(self) -> CallResult<Option<u64>> {
             tokio::task::yield_now().await;
             let fault = self.txns.fault;
             let mut state = self.txns.state();
             let is_newer = |key: &Bytes| {
-                let since = self.since.get(key).copied().unwrap_or(self.start_ts);
+                let for_update_ts = self.for_update_ts.get(key).copied().unwrap_or(self.start_ts);
                 let versions = state.versions.get(key);
-                versions.is_some_and(|versions| versions.range(since + 1..).next().is_some())
+                versions
+                    .is_some_and(|versions| versions.range(for_update_ts + 1..).next().is_some())
             };
             if fault != Fault::IgnoresConflicts && self.writes.keys().any(is_newer) {
                 return Err(Failure::Conflict("write conflict".into()));
@@ -213,19 +221,19 @@ pub(crate) mod fake {
             state.commits += 1;
             let is_fiftieth = state.commits.is_multiple_of(50);
             let done = match fault {
-                Fault::ForgetsCommits if is_fiftieth => 0,
-                Fault::HalvesCommits if is_fiftieth => 1,
-                Fault::AnswersNothing if state.commits.is_multiple_of(2) => 0,
+                Fault::DropsCommits if is_fiftieth => 0,
+                Fault::PartialCommits if is_fiftieth => 1,
+                Fault::IndeterminateCommits if state.commits.is_multiple_of(2) => 0,
                 _ => usize::MAX,
             };
             for (key, value) in self.writes.into_iter().take(done) {
                 state.versions.entry(key).or_default().insert(commit_ts, value);
             }
             match fault {
-                Fault::CommitsWhatItRefuses if is_fiftieth => {
-                    Err(Failure::Refused("injected failure".into()))
+                Fault::AppliesRejectedCommits if is_fiftieth => {
+                    Err(Failure::Rejected("injected failure".into()))
                 }
-                Fault::AnswersNothing => Err(Failure::Unknown("injected failure".into())),
+                Fault::IndeterminateCommits => Err(Failure::Unknown("injected failure".into())),
                 _ => Ok(Some(commit_ts)),
             }
         }

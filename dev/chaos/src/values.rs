@@ -1,7 +1,7 @@
 //! Self-describing values.
 //!
-//! A value holds its sequence number and a filler derived from that number and the key. A checker can therefore
-//! distinguish a torn value, a value of another key and a value of an older write.
+//! A value holds its sequence number and a filler derived from that number and the key. A checker
+//! can therefore distinguish a torn value, a value of another key and a value of an older write.
 
 use bytes::Bytes;
 
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn values_differ_by_key_and_sequence_and_repeat_exactly() {
+    fn values_are_deterministic_and_vary_in_size() {
         assert_eq!(value_of(b"a", 7), value_of(b"a", 7));
         assert_ne!(value_of(b"a", 7)[..8], value_of(b"a", 8)[..8]);
         let sizes: BTreeSet<usize> =

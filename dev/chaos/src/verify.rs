@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use crate::{
     history::Recorder,
-    kv::{Answer, Kv},
+    kv::{CallResult, Kv},
     probe::PROBE_KEY,
 };
 
@@ -52,17 +52,17 @@ pub async fn read_back(
     let mut gets = JoinSet::new();
     loop {
         for key in keys.by_ref().take(CONCURRENT_GETS - gets.len()) {
-            let (kv, begun) = (kv.clone(), recorder.begin(HARNESS_TASK, &key, Action::Read));
-            gets.spawn(async move { (kv.get(key.clone()).await, key, begun) });
+            let (kv, invocation) = (kv.clone(), recorder.begin(HARNESS_TASK, &key, Action::Read));
+            gets.spawn(async move { (kv.get(key.clone()).await, key, invocation) });
         }
-        let Some((found, key, begun)) = gets.join_next().await.transpose()? else { break };
+        let Some((found, key, invocation)) = gets.join_next().await.transpose()? else { break };
         let found = found.map_err(failed)?;
         // A pending write may apply between the scan and the get.
         let is_stable = pending == Pending::Final || !recorder.has_pending_write(&key);
         if scanned.remove(&key) != found && is_stable {
             recorder.report(format!("scan and get disagree about {key:?}"));
         }
-        contents.extend(recorder.read(begun, found.as_deref()).map(|content| (key, content)));
+        contents.extend(recorder.read(invocation, found.as_deref()).map(|content| (key, content)));
     }
     for key in scanned.keys() {
         recorder.report(format!("a scan returned {key:?}, which was never written"));
@@ -73,7 +73,7 @@ pub async fn read_back(
     Ok(contents)
 }
 
-async fn scan_all(kv: &impl Kv) -> Answer<BTreeMap<Bytes, Bytes>> {
+async fn scan_all(kv: &impl Kv) -> CallResult<BTreeMap<Bytes, Bytes>> {
     let mut pairs = BTreeMap::new();
     let mut start = Bytes::from_static(PREFIX);
     loop {
@@ -95,7 +95,7 @@ mod tests {
     use crate::{kv::fake::Fake, monitor::Monitor};
 
     #[tokio::test]
-    async fn keys_and_values_that_were_never_written_are_found() {
+    async fn detects_unwritten_keys_and_values() {
         let (kv, monitor) = (Fake::default(), Monitor::default());
         let recorder = Recorder::new(monitor.clone());
         let (known, unknown) = (Bytes::from_static(b"chaos/a"), Bytes::from_static(b"chaos/b"));
@@ -104,7 +104,7 @@ mod tests {
             kv.put(key.clone(), Recorder::bytes(&key, 9)).await.unwrap();
         }
         read_back(&kv, &recorder, Pending::Final).await.unwrap();
-        assert_eq!(recorder.judge(&BTreeMap::new()).unexplained, 1);
+        assert_eq!(recorder.check(&BTreeMap::new()).nonlinearizable, 1);
         assert!(monitor.violations()[0].to_string().contains("never written"));
     }
 }

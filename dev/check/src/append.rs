@@ -108,17 +108,17 @@ impl History {
     pub fn check(&self) -> Verdict {
         let writers = self.writers();
         let orders = self.orders(&writers)?;
-        self.no_append_is_lost(&orders)?;
+        self.check_lost_appends(&orders)?;
         self.graph(&writers, &orders)
             .check(|transaction| format!("{:?}", self.entries[transaction]))
     }
 
     fn writers(&self) -> Writers {
         let mut writers = Writers::new();
-        for (number, entry) in self.entries.iter().enumerate() {
+        for (index, entry) in self.entries.iter().enumerate() {
             for (at, (key, element)) in entry.appends.iter().enumerate() {
                 let is_last = entry.appends[at + 1..].iter().all(|(other, _)| other != key);
-                let before = writers.insert((*key, *element), (number, is_last));
+                let before = writers.insert((*key, *element), (index, is_last));
                 assert!(before.is_none(), "element {element} was appended more than once");
             }
         }
@@ -129,8 +129,8 @@ impl History {
     fn reads(&self) -> impl Iterator<Item = (usize, u64, &[u64])> {
         let entries = self.entries.iter().enumerate();
         let read = entries.filter(|(_, entry)| matches!(entry.state, State::Committed(_)));
-        read.flat_map(|(number, entry)| {
-            entry.reads.iter().map(move |(key, list)| (number, *key, &list[..]))
+        read.flat_map(|(index, entry)| {
+            entry.reads.iter().map(move |(key, list)| (index, *key, &list[..]))
         })
     }
 
@@ -139,9 +139,9 @@ impl History {
     fn orders(&self, writers: &Writers) -> Result<BTreeMap<u64, &[u64]>, Violation> {
         let mut orders: BTreeMap<u64, &[u64]> = BTreeMap::new();
         for (reader, key, list) in self.reads() {
-            let fails = |property, what: String| {
+            let violation = |property, reason: String| {
                 let details = format!(
-                    "list {key} was read as {list:?} by {:?}: {what}",
+                    "list {key} was read as {list:?} by {:?}: {reason}",
                     self.entries[reader]
                 );
                 Err(Violation::new(property, details))
@@ -149,21 +149,36 @@ impl History {
             let mut seen = BTreeSet::new();
             for (at, element) in list.iter().enumerate() {
                 let Some((writer, is_last)) = writers.get(&(key, *element)) else {
-                    return fails("reads return only appended elements", format!("no transaction appended element {element}"));
+                    return violation(
+                        "reads return only appended elements",
+                        format!("no transaction appended element {element}"),
+                    );
                 };
                 if !seen.insert(element) {
-                    return fails("lists contain no duplicate elements", format!("element {element} appears twice"));
+                    return violation(
+                        "lists contain no duplicate elements",
+                        format!("element {element} appears twice"),
+                    );
                 }
                 if self.entries[*writer].state == State::Aborted {
-                    return fails("G1a: aborted writes are not read", format!("element {element} was appended by an aborted transaction"));
+                    return violation(
+                        "G1a: aborted writes are not read",
+                        format!("element {element} was appended by an aborted transaction"),
+                    );
                 }
                 if at + 1 == list.len() && !is_last && *writer != reader {
-                    return fails("G1b: intermediate writes are not read", format!("element {element} is not its writer's last append"));
+                    return violation(
+                        "G1b: intermediate writes are not read",
+                        format!("element {element} is not its writer's last append"),
+                    );
                 }
             }
             let longest = orders.entry(key).or_default();
             if !longest.starts_with(list) && !list.starts_with(longest) {
-                return fails("reads of a list are prefixes of one another", format!("another read returned {longest:?}"));
+                return violation(
+                    "reads of a list are prefixes of one another",
+                    format!("another read returned {longest:?}"),
+                );
             }
             if longest.len() < list.len() {
                 *longest = list;
@@ -174,18 +189,19 @@ impl History {
 
     /// Checks that every append acknowledged before some read of its key began appears in that
     /// key's version order.
-    fn no_append_is_lost(&self, orders: &BTreeMap<u64, &[u64]>) -> Verdict {
-        let mut begun: BTreeMap<u64, u64> = BTreeMap::new();
+    fn check_lost_appends(&self, orders: &BTreeMap<u64, &[u64]>) -> Verdict {
+        let mut latest_read_begin: BTreeMap<u64, u64> = BTreeMap::new();
         for (reader, key, _) in self.reads() {
-            let latest = begun.entry(key).or_default();
+            let latest = latest_read_begin.entry(key).or_default();
             *latest = self.entries[reader].begin.max(*latest);
         }
         for entry in &self.entries {
             let State::Committed(end) = entry.state else { continue };
             for (key, element) in &entry.appends {
-                let is_there = orders.get(key).is_some_and(|order| order.contains(element));
-                if !is_there && begun.get(key).is_some_and(|begin| end < *begin) {
-                    let details = format!("element {element} is missing from list {key}: {entry:?}");
+                let is_present = orders.get(key).is_some_and(|order| order.contains(element));
+                if !is_present && latest_read_begin.get(key).is_some_and(|begin| end < *begin) {
+                    let details =
+                        format!("element {element} is missing from list {key}: {entry:?}");
                     return Err(Violation::new("no acknowledged append is lost", details));
                 }
             }

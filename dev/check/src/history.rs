@@ -9,7 +9,7 @@ mod search;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::search::{Certain, Search, Stuck};
+use self::search::{Candidate, Search, SearchFailure};
 use crate::{Verdict, Violation};
 
 /// The state of the register: a value, or `None` if the key is absent. Each value may be written
@@ -52,8 +52,8 @@ pub struct Operation(usize);
 #[derive(Clone, Copy, Debug)]
 enum State {
     Open,
-    Answered { end: u64, seen: Seen },
-    Refused,
+    Completed { end: u64, seen: Seen },
+    Rejected,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -77,13 +77,13 @@ impl History {
     }
 
     /// Records that `operation` completed at time `end`, having observed `seen`.
-    pub fn answered(&mut self, operation: Operation, end: u64, seen: Seen) {
-        self.entries[operation.0].state = State::Answered { end, seen };
+    pub fn completed(&mut self, operation: Operation, end: u64, seen: Seen) {
+        self.entries[operation.0].state = State::Completed { end, seen };
     }
 
     /// Records that `operation` definitely failed, so it has not taken effect and never will.
-    pub fn refused(&mut self, operation: Operation) {
-        self.entries[operation.0].state = State::Refused;
+    pub fn rejected(&mut self, operation: Operation) {
+        self.entries[operation.0].state = State::Rejected;
     }
 
     /// Returns the number of operations in the history.
@@ -108,43 +108,46 @@ impl History {
     /// returns one if a read saw an impossible value, or if the search exceeds its state limit.
     pub fn check(&self) -> Verdict {
         let first_seen = self.first_seen()?;
-        let has_not = self
+        let has_was_not = self
             .entries
             .iter()
-            .any(|entry| matches!(entry.state, State::Answered { seen: Seen::WasNot(_), .. }));
-        let mut certain: BTreeMap<usize, Certain> = BTreeMap::new();
+            .any(|entry| matches!(entry.state, State::Completed { seen: Seen::WasNot(_), .. }));
+        let mut operations: BTreeMap<usize, Candidate> = BTreeMap::new();
         // The invocation and completion events, as `(time, is_completion, operation)`.
-        let mut moments: Vec<(u64, bool, usize)> = Vec::new();
-        for (number, entry) in self.entries.iter().enumerate() {
+        let mut events: Vec<(u64, bool, usize)> = Vec::new();
+        for (index, entry) in self.entries.iter().enumerate() {
             let Entry { action, begin, state } = *entry;
             let (end, seen) = match (state, written(action)) {
-                (State::Refused, _) => continue,
-                (State::Answered { end, seen }, _) => (end, seen),
+                (State::Rejected, _) => continue,
+                (State::Completed { end, seen }, _) => (end, seen),
                 (State::Open, Some(value)) => match first_seen.get(&value) {
                     // An indeterminate swap whose value was observed must have found its expected
                     // state.
                     Some(end) => (*end, succeeded(action)),
                     // Even an unobserved write may be needed to explain a `WasNot` response.
-                    None if has_not => (u64::MAX, Seen::Nothing),
+                    None if has_was_not => (u64::MAX, Seen::Nothing),
                     None => continue,
                 },
                 (State::Open, None) if action == Action::Read => continue,
                 (State::Open, None) => (u64::MAX, Seen::Nothing),
             };
-            certain.insert(number, Certain { action, seen, end });
-            moments.push((begin, false, number));
+            operations.insert(index, Candidate { action, seen, end });
+            events.push((begin, false, index));
             if end != u64::MAX {
-                moments.push((end, true, number));
+                events.push((end, true, index));
             }
         }
-        moments.sort_unstable();
-        let search = Search::new(certain, &moments);
+        events.sort_unstable();
+        let search = Search::new(operations, &events);
         search.run().map_err(|stuck| match stuck {
-            Stuck::Unexplained { answer, held } => {
-                self.unexplained(answer.number, answer.moment, &held)
+            SearchFailure::NotLinearizable { completion, held } => {
+                self.linearizability_violation(completion.index, completion.time, &held)
             }
-            Stuck::TooMany { worlds, answer } => {
-                let details = format!("gave up after {worlds} search states at time {}", answer.moment);
+            SearchFailure::LimitExceeded { configurations, completion } => {
+                let details = format!(
+                    "gave up after {configurations} search states at time {}",
+                    completion.time
+                );
                 Violation::new("the history can be checked within the search limit", details)
             }
         })
@@ -163,23 +166,23 @@ impl History {
         // The latest time at which `last` can have been written. The key is absent at time 0.
         let mut latest = if last.is_none() { Some(0) } else { None };
         for entry in &self.entries {
-            let makes_it = match last {
+            let writes_last = match last {
                 None => entry.action == Action::Delete,
                 Some(_) => written(entry.action) == last,
             };
             let end = match entry.state {
                 State::Open => u64::MAX,
-                State::Answered { end, .. } => end,
-                State::Refused => continue,
+                State::Completed { end, .. } => end,
+                State::Rejected => continue,
             };
-            if makes_it {
+            if writes_last {
                 latest = latest.max(Some(end));
             }
         }
         // A value that was never written is not a lost write. `check` reports that case.
         let Some(latest) = latest else { return Ok(()) };
         let lost = self.entries.iter().find(|entry| {
-            let State::Answered { seen, .. } = entry.state else { return false };
+            let State::Completed { seen, .. } = entry.state else { return false };
             let has_written = match entry.action {
                 Action::Read => false,
                 Action::Put(_) | Action::Delete => true,
@@ -190,7 +193,10 @@ impl History {
         match lost {
             None => Ok(()),
             Some(entry) => {
-                let details = format!("final value {last:?} was written by time {latest}, so this later write was lost: {entry:?}");
+                let details = format!(
+                    "final value {last:?} was written by time {latest}, so this later write was \
+                     lost: {entry:?}"
+                );
                 Err(Violation::new("no acknowledged write is lost", details))
             }
         }
@@ -207,58 +213,67 @@ impl History {
         }
         let mut seen_at: BTreeMap<u64, u64> = BTreeMap::new();
         for entry in &self.entries {
-            let State::Answered { end, seen: Seen::Was(Some(value)) } = entry.state else {
+            let State::Completed { end, seen: Seen::Was(Some(value)) } = entry.state else {
                 continue;
             };
-            let (property, why) = match writers.get(&value) {
+            let (property, reason) = match writers.get(&value) {
                 None => ("reads return written values", "it was never written".to_owned()),
-                Some(Entry { state: State::Refused, action, .. }) => {
-                    ("rejected writes never take effect", format!("its write was rejected: {action:?}"))
-                }
-                Some(Entry { begin, .. }) if end < *begin => {
-                    ("reads return written values", format!("its write was not invoked until {begin}"))
-                }
+                Some(Entry { state: State::Rejected, action, .. }) => (
+                    "rejected writes never take effect",
+                    format!("its write was rejected: {action:?}"),
+                ),
+                Some(Entry { begin, .. }) if end < *begin => (
+                    "reads return written values",
+                    format!("its write was not invoked until {begin}"),
+                ),
                 Some(_) => {
                     let first = seen_at.entry(value).or_insert(end);
                     *first = end.min(*first);
                     continue;
                 }
             };
-            let details = format!("value {value} was observed at {end} by {:?}, but {why}", entry.action);
+            let details =
+                format!("value {value} was observed at {end} by {:?}, but {reason}", entry.action);
             return Err(Violation::new(property, details));
         }
         // If the value of an indeterminate swap was observed, the swap succeeded and so observed
         // its expected value too.
-        let mut left: Vec<u64> = seen_at.keys().copied().collect();
-        while let Some(value) = left.pop() {
+        let mut stack: Vec<u64> = seen_at.keys().copied().collect();
+        while let Some(value) = stack.pop() {
             let Entry { action, state: State::Open, .. } = writers[&value] else { continue };
             let Action::Swap { expected: Some(expected), .. } = action else { continue };
             let end = seen_at[&value];
-            let is_news = seen_at.get(expected).is_none_or(|known| end < *known);
-            if writers.contains_key(expected) && is_news {
+            let is_earlier = seen_at.get(expected).is_none_or(|known| end < *known);
+            if writers.contains_key(expected) && is_earlier {
                 seen_at.insert(*expected, end);
-                left.push(*expected);
+                stack.push(*expected);
             }
         }
         Ok(seen_at)
     }
 
-    fn unexplained(&self, number: usize, moment: u64, held: &BTreeSet<Content>) -> Violation {
-        let entry = &self.entries[number];
-        let near: Vec<&Entry> = self
+    fn linearizability_violation(
+        &self,
+        index: usize,
+        time: u64,
+        held: &BTreeSet<Content>,
+    ) -> Violation {
+        let entry = &self.entries[index];
+        let concurrent: Vec<&Entry> = self
             .entries
             .iter()
             .filter(|other| {
                 let end = match other.state {
-                    State::Answered { end, .. } => end,
+                    State::Completed { end, .. } => end,
                     _ => u64::MAX,
                 };
-                !matches!(other.state, State::Refused) && entry.begin < end && other.begin < moment
+                !matches!(other.state, State::Rejected) && entry.begin < end && other.begin < time
             })
             .collect();
-        let last = &near[near.len().saturating_sub(12)..];
+        let last = &concurrent[concurrent.len().saturating_sub(12)..];
         let details = format!(
-            "cannot linearize {entry:?}, completed at {moment}; possible prior states: {held:?}; concurrent operations: {last:?}"
+            "cannot linearize {entry:?}, completed at {time}; possible prior states: {held:?}; \
+             concurrent operations: {last:?}"
         );
         Violation::new("linearizability", details)
     }

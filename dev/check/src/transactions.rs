@@ -25,10 +25,10 @@ pub type Key = u32;
 pub type Writer = u64;
 
 /// The pseudo-writer of the initial state, in which every key is absent.
-pub const NOBODY: Writer = 0;
+pub const NO_WRITER: Writer = 0;
 
 /// The maximum number of transactions that a cycle report lists.
-const NAMED_MAX: usize = 12;
+const REPORTED_MAX: usize = 12;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -48,20 +48,20 @@ struct Entry {
 }
 
 impl Entry {
-    fn places(&self) -> Range<usize> {
+    fn indexes(&self) -> Range<usize> {
         self.first..self.first + self.count
     }
 }
 
 /// The lowest and highest timestamps of the reads that observed a version.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct ReadRange {
     first: u64,
     last: u64,
 }
 
-impl Seen {
-    const NEVER: Seen = Seen { first: u64::MAX, last: 0 };
+impl ReadRange {
+    const NEVER: ReadRange = ReadRange { first: u64::MAX, last: 0 };
 
     fn at(&mut self, ts: u64) {
         self.first = self.first.min(ts);
@@ -74,15 +74,15 @@ struct Change {
     writer: Writer,
     key: Key,
     replaced: Writer,
-    seen: Seen,
+    seen: ReadRange,
 }
 
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "key {} replacing writer {}", self.key, self.replaced)?;
         match self.seen {
-            Seen { first: u64::MAX, .. } => Ok(()),
-            Seen { first, last } => write!(f, " (read at timestamps {first} to {last})"),
+            ReadRange { first: u64::MAX, .. } => Ok(()),
+            ReadRange { first, last } => write!(f, " (read at timestamps {first} to {last})"),
         }
     }
 }
@@ -93,7 +93,7 @@ pub struct Transactions {
     entries: Vec<Entry>,
     changes: Vec<Change>,
     /// For each key, the reads that found it absent.
-    empty: BTreeMap<Key, Seen>,
+    empty: BTreeMap<Key, ReadRange>,
     newest_commit: u64,
     /// The violations that were detected while the history was being recorded.
     anomalies: Vec<Violation>,
@@ -101,7 +101,7 @@ pub struct Transactions {
 
 /// The result of checking a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Judgement {
+pub struct CheckResult {
     /// Committed transactions that lost at least one write.
     pub lost: Vec<Violation>,
     /// All other violations of snapshot isolation.
@@ -131,12 +131,15 @@ impl Transactions {
 
     /// Records that a read of `key` at `ts` returned the value written by `found`.
     pub fn read(&mut self, ts: u64, key: Key, found: Writer) {
-        if found == NOBODY {
-            self.empty.entry(key).or_insert(Seen::NEVER).at(ts);
+        if found == NO_WRITER {
+            self.empty.entry(key).or_insert(ReadRange::NEVER).at(ts);
         } else if let Some(change) = self.change(found, key) {
             self.changes[change].seen.at(ts);
         } else {
-            let details = format!("read of key {key} at {ts} returned a value from transaction {found}, which never wrote that key");
+            let details = format!(
+                "read of key {key} at {ts} returned a value from transaction {found}, which never \
+                 wrote that key"
+            );
             self.report("reads return written values", details);
         }
     }
@@ -149,7 +152,7 @@ impl Transactions {
             writer,
             key: *key,
             replaced: *replaced,
-            seen: Seen::NEVER,
+            seen: ReadRange::NEVER,
         };
         self.changes.extend(changes.iter().map(change));
         let entry = self.entry_mut(writer);
@@ -179,31 +182,34 @@ impl Transactions {
 
     /// Checks the whole history. `last` is the result of a final read at `ts`, which must follow
     /// all other operations and cover every key that was ever written.
-    pub fn judge(&mut self, ts: u64, last: &BTreeMap<Key, Writer>) -> Judgement {
+    pub fn check(&mut self, ts: u64, last: &BTreeMap<Key, Writer>) -> CheckResult {
         for (key, writer) in last {
             self.read(ts, *key, *writer);
         }
-        let mut orders = Orders::new(self);
+        let mut orders = VersionOrders::new(self);
         for (key, writer) in last {
             orders.follow(*key, *writer);
         }
-        orders.judge_transactions();
-        orders.judge_moments();
-        let Orders { lost, anomalies, .. } = orders;
-        Judgement { lost, anomalies: [self.anomalies.clone(), anomalies].concat() }
+        orders.check_outcomes();
+        orders.check_commit_timestamps();
+        let VersionOrders { lost, anomalies, .. } = orders;
+        CheckResult { lost, anomalies: [self.anomalies.clone(), anomalies].concat() }
     }
 
     /// Returns a one-line description of each transaction that sent writes.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         let sent = self.entries.iter().zip(1..).filter(|(entry, _)| 0 < entry.count);
         sent.map(|(entry, writer): (&Entry, Writer)| {
-            let changes = self.in_words(entry.places());
-            format!("transaction {writer} (start_ts {}, {:?}): {changes}", entry.start_ts, entry.state)
+            let changes = self.describe_changes(entry.indexes());
+            format!(
+                "transaction {writer} (start_ts {}, {:?}): {changes}",
+                entry.start_ts, entry.state
+            )
         })
     }
 
-    fn in_words(&self, places: Range<usize>) -> String {
-        let changes: Vec<String> = self.changes[places].iter().map(ToString::to_string).collect();
+    fn describe_changes(&self, indexes: Range<usize>) -> String {
+        let changes: Vec<String> = self.changes[indexes].iter().map(ToString::to_string).collect();
         changes.join(", ")
     }
 
@@ -217,12 +223,12 @@ impl Transactions {
 
     /// Returns the index in `changes` of the write of `writer` to `key`.
     fn change(&self, writer: Writer, key: Key) -> Option<usize> {
-        self.entry(writer)?.places().find(|place| self.changes[*place].key == key)
+        self.entry(writer)?.indexes().find(|index| self.changes[*index].key == key)
     }
 }
 
 /// The version orders of all keys, reconstructed from their final values.
-struct Orders<'a> {
+struct VersionOrders<'a> {
     all: &'a Transactions,
     /// For each write, whether it is part of its key's version order.
     is_kept: Vec<bool>,
@@ -232,10 +238,10 @@ struct Orders<'a> {
     anomalies: Vec<Violation>,
 }
 
-impl<'a> Orders<'a> {
-    fn new(all: &'a Transactions) -> Orders<'a> {
+impl<'a> VersionOrders<'a> {
+    fn new(all: &'a Transactions) -> VersionOrders<'a> {
         let count = all.changes.len();
-        Orders {
+        VersionOrders {
             all,
             is_kept: vec![false; count],
             next: vec![None; count],
@@ -253,46 +259,51 @@ impl<'a> Orders<'a> {
     fn follow(&mut self, key: Key, last: Writer) {
         let mut next = None;
         let mut writer = last;
-        while writer != NOBODY {
+        while writer != NO_WRITER {
             // A version that was never written has already been reported by the read that observed
             // it.
-            let Some(place) = self.all.change(writer, key) else { return };
-            if std::mem::replace(&mut self.is_kept[place], true) {
-                let details = format!("key {key}: transaction {writer} replaced a version that follows its own");
+            let Some(index) = self.all.change(writer, key) else { return };
+            if std::mem::replace(&mut self.is_kept[index], true) {
+                let details = format!(
+                    "key {key}: transaction {writer} replaced a version that follows its own"
+                );
                 return self.anomaly("transaction dependencies are acyclic", details);
             }
-            self.next[place] = next;
-            next = Some(place);
-            writer = self.all.changes[place].replaced;
+            self.next[index] = next;
+            next = Some(index);
+            writer = self.all.changes[index].replaced;
         }
     }
 
     /// Checks that every transaction is atomic, and that its effects match the outcome reported to
     /// its client.
-    fn judge_transactions(&mut self) {
+    fn check_outcomes(&mut self) {
         for (entry, writer) in self.all.entries.iter().zip(1..) {
-            let places = entry.places();
-            let kept = places.clone().filter(|place| self.is_kept[*place]).count();
+            let indexes = entry.indexes();
+            let kept = indexes.clone().filter(|index| self.is_kept[*index]).count();
             let was_seen =
-                places.clone().any(|place| self.all.changes[place].seen.first != u64::MAX);
-            let gone = places.clone().find(|place| !self.is_kept[*place]);
-            let what = |state: &str| format!("transaction {writer} {state}: {}", self.all.in_words(places));
+                indexes.clone().any(|index| self.all.changes[index].seen.first != u64::MAX);
+            let missing = indexes.clone().find(|index| !self.is_kept[*index]);
+            let describe = |state: &str| {
+                format!("transaction {writer} {state}: {}", self.all.describe_changes(indexes))
+            };
             match entry.state {
                 State::Aborted if 0 < kept || was_seen => {
-                    let details = what("was rolled back, but its writes are visible");
+                    let details = describe("was rolled back, but its writes are visible");
                     self.anomaly("rolled-back transactions never take effect", details);
                 }
                 State::Aborted => {}
-                State::Committed(at) if gone.is_some() => {
-                    let details = what(&format!("committed at {at}, but some of its writes are missing"));
+                State::Committed(at) if missing.is_some() => {
+                    let details =
+                        describe(&format!("committed at {at}, but some of its writes are missing"));
                     self.lost.push(Violation::new("no committed transaction is lost", details));
                 }
-                State::Open if gone.is_some() && 0 < kept => {
-                    let details = what("was only partially applied");
+                State::Open if missing.is_some() && 0 < kept => {
+                    let details = describe("was only partially applied");
                     self.anomaly("transactions are atomic", details);
                 }
-                State::Open if gone.is_some() && was_seen => {
-                    let details = what("was observed, but its writes are missing");
+                State::Open if missing.is_some() && was_seen => {
+                    let details = describe("was observed, but its writes are missing");
                     self.lost.push(Violation::new("no committed transaction is lost", details));
                 }
                 State::Committed(_) | State::Open => {}
@@ -303,60 +314,64 @@ impl<'a> Orders<'a> {
     /// Checks that every committed transaction has a valid commit timestamp. The timestamp must be
     /// above the versions it replaced and all reads that missed it, and at or below all reads that
     /// saw it.
-    fn judge_moments(&mut self) {
+    fn check_commit_timestamps(&mut self) {
         let all = self.all;
         let count = all.entries.len();
         // Visit transactions in topological order. Track each one's number of unvisited
         // predecessors and its earliest possible commit timestamp.
-        let mut left = vec![0_u32; count];
+        let mut in_degree = vec![0_u32; count];
         let mut earliest: Vec<u64> = all.entries.iter().map(|entry| entry.start_ts + 1).collect();
-        let mut is_there = vec![false; count];
+        let mut is_pending = vec![false; count];
         for (change, _) in all.changes.iter().zip(&self.is_kept).filter(|(_, is_kept)| **is_kept) {
             let writer = change.writer as usize - 1;
-            is_there[writer] = true;
-            if change.replaced != NOBODY {
-                left[writer] += 1;
+            is_pending[writer] = true;
+            if change.replaced != NO_WRITER {
+                in_degree[writer] += 1;
             } else if let Some(seen) = all.empty.get(&change.key) {
                 earliest[writer] = earliest[writer].max(seen.last + 1);
             }
         }
         let mut ready: Vec<usize> =
-            (0..count).filter(|writer| is_there[*writer] && left[*writer] == 0).collect();
+            (0..count).filter(|writer| is_pending[*writer] && in_degree[*writer] == 0).collect();
         while let Some(writer) = ready.pop() {
-            is_there[writer] = false;
+            is_pending[writer] = false;
             let entry = &all.entries[writer];
-            let places = entry.places();
-            let latest = places.clone().map(|place| all.changes[place].seen.first).min();
+            let indexes = entry.indexes();
+            let latest = indexes.clone().map(|index| all.changes[index].seen.first).min();
             let latest = latest.unwrap_or(u64::MAX);
-            let moment = match entry.state {
+            let commit_ts = match entry.state {
                 State::Committed(at) => at,
                 State::Open | State::Aborted => earliest[writer],
             };
-            if moment < earliest[writer] || latest < moment {
+            if commit_ts < earliest[writer] || latest < commit_ts {
                 let details = format!(
-                    "transaction {} ({:?}) must have committed at or after {} and at or before {latest}: {}",
+                    "transaction {} ({:?}) must have committed at or after {} and at or before \
+                     {latest}: {}",
                     writer + 1,
                     entry.state,
                     earliest[writer],
-                    all.in_words(places.clone())
+                    all.describe_changes(indexes.clone())
                 );
                 self.anomaly("reads see a consistent snapshot", details);
             }
-            for place in places {
-                let Some(next) = self.next[place] else { continue };
-                let follower = all.changes[next].writer as usize - 1;
-                let seen = all.changes[place].seen.last;
-                earliest[follower] = earliest[follower].max(moment.max(seen) + 1);
-                left[follower] -= 1;
-                if left[follower] == 0 {
-                    ready.push(follower);
+            for index in indexes {
+                let Some(next) = self.next[index] else { continue };
+                let successor = all.changes[next].writer as usize - 1;
+                let seen = all.changes[index].seen.last;
+                earliest[successor] = earliest[successor].max(commit_ts.max(seen) + 1);
+                in_degree[successor] -= 1;
+                if in_degree[successor] == 0 {
+                    ready.push(successor);
                 }
             }
         }
-        let circle: Vec<usize> = (1..=count).filter(|writer| is_there[writer - 1]).collect();
-        if !circle.is_empty() {
-            let some = &circle[..circle.len().min(NAMED_MAX)];
-            let details = format!("{} transactions are in a dependency cycle or depend on one: {some:?}", circle.len());
+        let cycle: Vec<usize> = (1..=count).filter(|writer| is_pending[writer - 1]).collect();
+        if !cycle.is_empty() {
+            let some = &cycle[..cycle.len().min(REPORTED_MAX)];
+            let details = format!(
+                "{} transactions are in a dependency cycle or depend on one: {some:?}",
+                cycle.len()
+            );
             self.anomaly("transaction dependencies are acyclic", details);
         }
     }

@@ -129,8 +129,8 @@ fn settings<S: Simulation>(
         known.unwrap_or_else(|| panic!("unknown mutant {name}; run `mutants` to list them")).0
     });
     let machines = machines.map(usize::from);
-    let chaos = chaos.map_or(S::USUAL.chaos, |seconds| seconds * SECOND);
-    Settings { chaos, mutant, machines, ..S::USUAL }
+    let chaos = chaos.map_or(S::DEFAULT_SETTINGS.chaos, |seconds| seconds * SECOND);
+    Settings { chaos, mutant, machines, ..S::DEFAULT_SETTINGS }
 }
 
 fn print_run(totals: &Totals, output: Output) -> bool {
@@ -138,9 +138,9 @@ fn print_run(totals: &Totals, output: Output) -> bool {
         Output::Json => println!("{}", totals.json()),
         Output::Table => {
             println!("{}", totals.table());
-            for red in &totals.violations {
-                println!("\nseed {} fails at event {}", red.seed, red.event);
-                println!("  {}: {}\n  {}", red.property, red.details, red.replay);
+            for failure in &totals.violations {
+                println!("\nseed {} fails at event {}", failure.seed, failure.event);
+                println!("  {}: {}\n  {}", failure.property, failure.details, failure.replay);
             }
         }
     }

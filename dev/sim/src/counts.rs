@@ -7,13 +7,13 @@ thread_local! {
 }
 
 /// Increments a counter by one.
-pub(crate) fn count(what: &'static str) {
-    count_all(what, 1);
+pub(crate) fn count(name: &'static str) {
+    count_all(name, 1);
 }
 
 /// Increments a counter by `times`.
-pub(crate) fn count_all(what: &'static str, times: u64) {
-    COUNTS.with_borrow_mut(|counts| *counts.entry(what).or_default() += times);
+pub(crate) fn count_all(name: &'static str, times: u64) {
+    COUNTS.with_borrow_mut(|counts| *counts.entry(name).or_default() += times);
 }
 
 /// Returns all counters and resets them.

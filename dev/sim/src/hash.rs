@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn length_content_and_order_count() {
+    fn fingerprint_depends_on_length_content_and_order() {
         let hashes = [&b""[..], b"\0", b"\0\0", b"abcdefgh1", b"1abcdefgh"].map(fingerprint);
         let distinct: std::collections::BTreeSet<u64> = hashes.into_iter().collect();
         assert_eq!(distinct.len(), 5);

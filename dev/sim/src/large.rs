@@ -7,7 +7,9 @@
 
 use std::{fs, time::Duration};
 
-use scheduler::{Order, RegionInfo, ScheduleConfig, Scheduler, Store, StoreStats, testing};
+use scheduler::{
+    DispatchedStep, RegionInfo, ScheduleConfig, Scheduler, Store, StoreStats, testing,
+};
 use serde::Serialize;
 use types::{
     ApiMode, ClusterId, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, Seen,
@@ -16,7 +18,7 @@ use types::{
 
 use crate::{
     rng::Seed,
-    scheduler::{self as machine, Input, Letter, SchedulerProcess, Surroundings},
+    scheduler::{self as machine, Envelope, Input, SchedulerEnv, SchedulerProcess},
     swarm::SECOND,
     world::{
         Context, DiskOptions, Files, MachineClock, MachineId, NetworkOptions, Node, TieBreak, Time,
@@ -30,11 +32,11 @@ const MEMBERS: u64 = 3;
 const REPLICAS: u64 = 3;
 
 /// One in this many regions loses a replica when the scheduler leader crashes.
-const WOUNDED: usize = 1_000;
+const REPLICA_LOSS_STRIDE: usize = 1_000;
 
 /// Heartbeat intervals for stores and for region leaders.
-const STORE_EVERY: Time = 10 * SECOND;
-const REGIONS_EVERY: Time = 60 * SECOND;
+const STORE_HEARTBEAT_INTERVAL: Time = 10 * SECOND;
+const REGION_HEARTBEAT_INTERVAL: Time = 60 * SECOND;
 
 /// The time limit for each stage of a new leader's recovery.
 const BOUND: Time = 30 * SECOND;
@@ -74,13 +76,13 @@ struct Stores {
     /// The machine of the scheduler leader.
     leading: MachineId,
     /// Whether a new leader was elected that the stores have not contacted yet.
-    is_new: bool,
+    has_new_leader: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Action {
     /// A store connects to a new scheduler leader.
-    Greet(u64),
+    Connect(u64),
     /// A store sends a store heartbeat.
     Store(u64),
     /// A store sends the next batch of region heartbeats.
@@ -89,9 +91,9 @@ enum Action {
 
 impl Node for Member {
     type Input = Input<Member>;
-    type Message = Letter;
+    type Message = Envelope;
     type Disk = Files;
-    type Outside = Stores;
+    type Harness = Stores;
     type Action = Action;
 
     fn handle(&mut self, input: Input<Member>, context: &mut Context<'_, Member>) {
@@ -99,22 +101,22 @@ impl Node for Member {
     }
 }
 
-impl Surroundings for Member {
-    fn deliver(order: Order, context: &mut Context<'_, Member>) {
-        context.outside.carry_out(&order);
+impl SchedulerEnv for Member {
+    fn deliver(order: DispatchedStep, context: &mut Context<'_, Member>) {
+        context.harness.execute(&order);
     }
 
-    fn is_calm(_: &Stores) -> bool {
+    fn faults_ended(_: &Stores) -> bool {
         true
     }
 
-    fn is_led(context: &mut Context<'_, Member>) {
-        (context.outside.leading, context.outside.is_new) = (context.machine(), true);
+    fn on_leader_ready(context: &mut Context<'_, Member>) {
+        (context.harness.leading, context.harness.has_new_leader) = (context.machine(), true);
     }
 }
 
 impl Stores {
-    fn carry_out(&mut self, order: &Order) {
+    fn execute(&mut self, order: &DispatchedStep) {
         let number = order.region.0 as usize - 1;
         let info = &mut self.regions[number];
         if info.region.epoch == order.epoch {
@@ -155,21 +157,21 @@ pub fn measure(stores: u64, regions: u64) -> Large {
         last.region.range.end = types::Bytes::new();
     }
     let before = resident_bytes();
-    let core = found(stores, &all);
+    let core = bootstrap_scheduler(stores, &all);
     let bytes = resident_bytes().saturating_sub(before) as f64 / regions as f64;
     let mut cluster = Cluster::new(&core, stores, all);
     drop(core);
 
-    cluster.run(BOUND, "initial convergence", Cluster::is_in_order);
-    let begin = processor_time();
+    cluster.run(BOUND, "initial convergence", Cluster::has_converged);
+    let begin = cpu_time();
     let minute = cluster.world.now() + 60 * SECOND;
     cluster.run(61 * SECOND, "idle minute", |cluster| minute <= cluster.world.now());
-    let idle = processor_time().saturating_sub(begin);
+    let idle = cpu_time().saturating_sub(begin);
 
-    let begin = processor_time();
-    let (lost, since) = (cluster.world.outside.leading, cluster.world.now());
+    let begin = cpu_time();
+    let (lost, since) = (cluster.world.harness.leading, cluster.world.now());
     cluster.world.crash(lost);
-    for info in cluster.world.outside.regions.iter_mut().step_by(WOUNDED) {
+    for info in cluster.world.harness.regions.iter_mut().step_by(REPLICA_LOSS_STRIDE) {
         info.region.peers.pop();
         info.region.epoch.conf_ver += 1;
     }
@@ -179,8 +181,9 @@ pub fn measure(stores: u64, regions: u64) -> Large {
     cluster.start(lost);
     let knows_after =
         seconds(cluster.run(BOUND, "region heartbeats to the new leader", Cluster::knows_all));
-    let rests_after = seconds(cluster.run(BOUND, "convergence after failover", Cluster::is_in_order));
-    let change = processor_time().saturating_sub(begin);
+    let rests_after =
+        seconds(cluster.run(BOUND, "convergence after failover", Cluster::has_converged));
+    let change = cpu_time().saturating_sub(begin);
 
     let micros = |time: Duration| time.as_secs_f64() * 1e6 / regions as f64;
     let (idle_micros, change_micros) = (micros(idle), micros(change));
@@ -197,12 +200,12 @@ pub fn measure(stores: u64, regions: u64) -> Large {
 }
 
 /// Creates a scheduler that knows all stores and regions.
-fn found(stores: u64, regions: &[RegionInfo]) -> Scheduler {
+fn bootstrap_scheduler(stores: u64, regions: &[RegionInfo]) -> Scheduler {
     let mut core = Scheduler::new(ClusterId(7), ApiMode::V1);
     let store =
         |id| Store { id: StoreId(id), address: format!("store-{id}:20160"), ..Store::default() };
-    let begun = core.bootstrap(store(1), Vec::new(), ApiMode::V1);
-    let _ = begun.expect("bootstrap should succeed");
+    let bootstrapped = core.bootstrap(store(1), Vec::new(), ApiMode::V1);
+    let _ = bootstrapped.expect("bootstrap should succeed");
     for id in 2..=stores {
         let _ = core.put_store(store(id)).expect("store registration should succeed");
     }
@@ -234,12 +237,12 @@ impl Cluster {
         let world = World::new(Seed(1), options, outside);
         let members: Vec<u64> = (1..=MEMBERS).collect();
         for machine in 0..world.len() {
-            machine::found(world.disk(machine), core, &members);
+            machine::bootstrap(world.disk(machine), core, &members);
         }
         let mut cluster = Cluster { world, stores, next: vec![0; stores as usize] };
         (0..cluster.world.len()).for_each(|machine| cluster.start(machine));
         for store in 0..stores {
-            cluster.world.schedule(store * STORE_EVERY / stores, Action::Store(store));
+            cluster.world.schedule(store * STORE_HEARTBEAT_INTERVAL / stores, Action::Store(store));
             cluster.world.schedule(store * SECOND / stores, Action::Regions(store));
         }
         cluster
@@ -256,26 +259,26 @@ impl Cluster {
 
     /// Runs the simulation until `condition` holds, and returns the time at which it did. Panics
     /// after `bound`.
-    fn run(&mut self, bound: Time, aim: &str, is_so: impl Fn(&Cluster) -> bool) -> Time {
+    fn run(&mut self, bound: Time, stage: &str, condition: impl Fn(&Cluster) -> bool) -> Time {
         let end = self.world.now() + bound;
-        let mut look = self.world.now();
+        let mut next_check = self.world.now();
         loop {
-            if look <= self.world.now() {
-                look = self.world.now() + SECOND / 10;
-                if is_so(self) {
+            if next_check <= self.world.now() {
+                next_check = self.world.now() + SECOND / 10;
+                if condition(self) {
                     return self.world.now();
                 }
             }
-            assert!(self.world.now() < end, "{aim} did not complete within {} s", bound / SECOND);
+            assert!(self.world.now() < end, "{stage} did not complete within {} s", bound / SECOND);
             if let Some(action) = self.world.step() {
                 self.act(action);
             }
-            for number in std::mem::take(&mut self.world.outside.changed) {
+            for number in std::mem::take(&mut self.world.harness.changed) {
                 self.report_region(number);
             }
-            if std::mem::take(&mut self.world.outside.is_new) {
+            if std::mem::take(&mut self.world.harness.has_new_leader) {
                 for store in 0..self.stores {
-                    self.world.schedule(1 + store * SECOND / self.stores, Action::Greet(store));
+                    self.world.schedule(1 + store * SECOND / self.stores, Action::Connect(store));
                 }
             }
         }
@@ -283,21 +286,21 @@ impl Cluster {
 
     fn act(&mut self, action: Action) {
         match action {
-            Action::Greet(store) => {
+            Action::Connect(store) => {
                 let seen = Seen::default();
-                self.ask(move |core, now| {
-                    let _ = core.store_has_seen(now, StoreId(store + 1), seen);
+                self.call(move |core, now| {
+                    let _ = core.report_seen(now, StoreId(store + 1), seen);
                 });
                 self.report_store(store);
                 self.report(store, usize::MAX);
             }
             Action::Store(store) => {
                 self.report_store(store);
-                self.world.schedule(STORE_EVERY, action);
+                self.world.schedule(STORE_HEARTBEAT_INTERVAL, action);
             }
             Action::Regions(store) => {
-                let all = self.world.outside.regions.len() / self.stores as usize;
-                self.report(store, all.div_ceil((REGIONS_EVERY / SECOND) as usize));
+                let all = self.world.harness.regions.len() / self.stores as usize;
+                self.report(store, all.div_ceil((REGION_HEARTBEAT_INTERVAL / SECOND) as usize));
                 self.world.schedule(SECOND, action);
             }
         }
@@ -307,12 +310,12 @@ impl Cluster {
         let store_id = StoreId(store + 1);
         let (capacity, available) = (1 << 42, 1 << 41);
         let stats = StoreStats { store_id, capacity, available, ..StoreStats::default() };
-        self.ask(move |core, now| drop(core.store_heartbeat(now, stats)));
+        self.call(move |core, now| drop(core.store_heartbeat(now, stats)));
     }
 
     /// Sends heartbeats for the next `count` regions that `store` leads.
     fn report(&mut self, store: u64, count: usize) {
-        let of_store = self.world.outside.regions.len().saturating_sub(store as usize);
+        let of_store = self.world.harness.regions.len().saturating_sub(store as usize);
         let of_store = of_store.div_ceil(self.stores as usize);
         for _ in 0..count.min(of_store) {
             let next = &mut self.next[store as usize];
@@ -323,31 +326,31 @@ impl Cluster {
     }
 
     fn report_region(&mut self, number: usize) {
-        let info = self.world.outside.regions[number].clone();
-        let order = self.ask(move |core, _| core.region_heartbeat(info).ok()?.value);
+        let info = self.world.harness.regions[number].clone();
+        let order = self.call(move |core, _| core.region_heartbeat(info).ok()?.value);
         if let Some(order) = order.flatten() {
-            self.world.outside.carry_out(&order);
+            self.world.harness.execute(&order);
         }
     }
 
     /// Calls `call` on the scheduler leader. Returns `None` if there is no leader.
-    fn ask<T>(&mut self, ask: impl FnOnce(&mut Scheduler, scheduler::Now) -> T) -> Option<T> {
-        let leading = self.world.outside.leading;
-        let asked = self.world.with(leading, |member, context| {
-            member.0.serves().then(|| member.0.act(context, ask).expect("disk I/O should succeed"))
+    fn call<T>(&mut self, call: impl FnOnce(&mut Scheduler, scheduler::Now) -> T) -> Option<T> {
+        let leading = self.world.harness.leading;
+        let result = self.world.with(leading, |member, context| {
+            member.0.serves().then(|| member.0.act(context, call).expect("disk I/O should succeed"))
         });
-        asked.flatten()
+        result.flatten()
     }
 
     fn leader(&self) -> Option<&Scheduler> {
-        let member = self.world.process(self.world.outside.leading)?;
+        let member = self.world.process(self.world.harness.leading)?;
         member.0.serves().then(|| member.0.core())
     }
 
     /// Returns true if the leader has up-to-date information about every region.
     fn knows_all(&self) -> bool {
         let Some(leader) = self.leader() else { return false };
-        let regions = &self.world.outside.regions;
+        let regions = &self.world.harness.regions;
         let is_known = |info: &RegionInfo| {
             let known = leader.get_region_by_id(info.region.id).ok().and_then(|known| known.value);
             known.is_some_and(|known| {
@@ -359,18 +362,18 @@ impl Cluster {
 
     /// Returns true if all regions are fully replicated, no operator is pending, and all members
     /// have the same state.
-    fn is_in_order(&self) -> bool {
-        let is_whole = |info: &RegionInfo| {
+    fn has_converged(&self) -> bool {
+        let is_replicated = |info: &RegionInfo| {
             let voters = info.region.peers.iter().filter(|peer| peer.role == PeerRole::Voter);
             voters.count() as u64 == REPLICAS && info.region.peers.len() as u64 == REPLICAS
         };
         let Some(leader) = self.leader() else { return false };
-        let has_all =
+        let is_caught_up =
             |(_, member): (MachineId, &Member)| member.0.core().position() == leader.position();
         leader.operators().value.is_empty()
             && self.world.processes().count() as u64 == MEMBERS
-            && self.world.processes().all(has_all)
-            && self.world.outside.regions.iter().all(is_whole)
+            && self.world.processes().all(is_caught_up)
+            && self.world.harness.regions.iter().all(is_replicated)
             && self.knows_all()
     }
 }
@@ -384,7 +387,7 @@ pub(crate) fn resident_bytes() -> u64 {
 }
 
 /// Returns the CPU time used by this thread, or zero if it is unavailable.
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     let nanoseconds = fs::read_to_string("/proc/thread-self/schedstat")
         .ok()
         .and_then(|text| text.split(' ').next()?.parse::<u64>().ok());
@@ -394,7 +397,7 @@ fn processor_time() -> Duration {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_new_leader_puts_everything_in_order() {
+    fn cluster_converges_after_scheduler_failover() {
         let found = super::measure(10, 2_000);
         assert!(found.leads_after <= found.knows_after && found.knows_after <= found.rests_after);
     }

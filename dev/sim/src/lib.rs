@@ -8,7 +8,7 @@
 //! The same seed always produces the same sequence of events, so a failing seed can be replayed and
 //! its trace inspected.
 //!
-//! See docs/RELIABILITY.md for how to run the simulator and which properties it checks.
+//! See docs/internals/simulator.md for how to run the simulator and which properties it checks.
 #![forbid(unsafe_code)]
 
 pub mod bench_raft;

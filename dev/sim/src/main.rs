@@ -68,14 +68,14 @@ enum Command {
     #[command(hide = true)]
     BenchIdle {
         /// The Raft implementation to measure.
-        kind: Whose,
+        kind: Implementation,
         /// Number of Raft groups.
         groups: usize,
     },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Whose {
+enum Implementation {
     Ours,
     RaftRs,
 }
@@ -90,7 +90,7 @@ fn main() -> ExitCode {
             bench_schedulers(stores, regions, output)
         }
         Command::BenchIdle { kind, groups } => {
-            let result = measure_idle(whose(kind), groups);
+            let result = measure_idle(to_kind(kind), groups);
             println!("{}", serde_json::json!(result));
             true
         }
@@ -98,10 +98,10 @@ fn main() -> ExitCode {
     if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn whose(kind: Whose) -> Kind {
+fn to_kind(kind: Implementation) -> Kind {
     match kind {
-        Whose::Ours => Kind::Ours,
-        Whose::RaftRs => Kind::RaftRs,
+        Implementation::Ours => Kind::Ours,
+        Implementation::RaftRs => Kind::RaftRs,
     }
 }
 
@@ -164,11 +164,18 @@ fn bench_raft(rounds: usize, output: Output) -> bool {
             }
             println!("{table}\n");
             println!("batch 1, relative to raft-rs with batch_append:  {:.2}", result.batch1_ratio);
-            println!("batch 64, relative to default raft-rs:           {:.2}", result.batch64_ratio);
-            println!("batch 64, relative to raft-rs with batch_append: {:.2}", result.batch64_append_ratio);
+            println!(
+                "batch 64, relative to default raft-rs:           {:.2}",
+                result.batch64_ratio
+            );
+            println!(
+                "batch 64, relative to raft-rs with batch_append: {:.2}",
+                result.batch64_append_ratio
+            );
             for idle in &result.idle {
                 println!(
-                    "{} idle groups: {:.0} ns per group per tick (raft-rs {:.0}, ratio {:.2}), {:.0} bytes per peer (raft-rs {:.0})",
+                    "{} idle groups: {:.0} ns per group per tick (raft-rs {:.0}, ratio {:.2}), \
+                     {:.0} bytes per peer (raft-rs {:.0})",
                     idle.groups,
                     idle.ours.nanoseconds,
                     idle.theirs.nanoseconds,

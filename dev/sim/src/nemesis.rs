@@ -12,13 +12,13 @@ use crate::{
     counts::count,
     rng::{index, log_uniform, pick, shuffle},
     swarm::{SECOND, Swarm},
-    world::{Disk, MachineId, Node, Rest, Side, Time, World, network::exponential},
+    world::{Disk, FreezeScope, MachineId, Node, Side, Time, World, network::exponential},
 };
 
 /// How long in-flight messages can still reach a paused leader, in microseconds.
-const DOZE_HEARS: u64 = 4_000;
+const PAUSE_DELIVERY_WINDOW: u64 = 4_000;
 /// Downtime in microseconds for a restart whose only purpose is to clear in-memory state.
-const BLINK: u64 = 20;
+const QUICK_RESTART: u64 = 20;
 
 /// The kinds of faults that the nemesis injects. Message loss, duplication and reordering are
 /// configured in the network options instead.
@@ -35,7 +35,7 @@ pub enum FaultKind {
     /// A machine crashes several times, each time shortly after it restarts.
     CrashLoop,
     /// A machine stays down long enough to be considered dead.
-    Death,
+    LongOutage,
     /// A scheduler machine loses power. The leader is preferred.
     CrashScheduler,
     /// The disk of a single-member scheduler is copied, or is rolled back to an earlier copy.
@@ -54,7 +54,7 @@ pub enum FaultKind {
     Freeze,
     /// A leader is paused while a response is in flight to it, and its inbound links are then cut.
     /// It resumes with stale responses and does not know what happened in the meantime.
-    Doze,
+    PauseLeader,
     /// A machine's wall clock jumps.
     WallJump,
     /// A disk stalls.
@@ -70,19 +70,19 @@ pub enum FaultKind {
     /// One machine stops receiving the leader's messages. When it campaigns, the leader is isolated
     /// and all other machines restart, so that they forget that the leader was alive. This tests
     /// that they still honour the leader's lease.
-    Usurp,
+    ForceElection,
 }
 
 impl FaultKind {
     /// Returns the name of the counter for this fault.
-    fn plural(self) -> &'static str {
+    fn counter_name(self) -> &'static str {
         match self {
             FaultKind::Crash => "crashes",
             FaultKind::CutPower => "power_cuts",
             FaultKind::Kill => "kills",
             FaultKind::PowerLoss => "power_losses",
             FaultKind::CrashLoop => "crash_loops",
-            FaultKind::Death => "deaths",
+            FaultKind::LongOutage => "deaths",
             FaultKind::CrashScheduler => "scheduler_crashes",
             FaultKind::OldDisk => "old_disks",
             FaultKind::Copy => "copies",
@@ -91,14 +91,14 @@ impl FaultKind {
             FaultKind::NewLeader => "new_leaders_struck",
             FaultKind::Clog => "clogs",
             FaultKind::Freeze => "freezes",
-            FaultKind::Doze => "dozes",
+            FaultKind::PauseLeader => "dozes",
             FaultKind::WallJump => "clock_jumps",
             FaultKind::Stall => "disk_stalls",
             FaultKind::StallApplier => "applier_stalls",
             FaultKind::SyncError => "sync_errors",
             FaultKind::FullDisk => "full_disks",
             FaultKind::Wipe => "disks_lost",
-            FaultKind::Usurp => "usurpations",
+            FaultKind::ForceElection => "usurpations",
         }
     }
 
@@ -112,17 +112,17 @@ impl FaultKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plan {
     /// Injects a fault of this kind and schedules the next one.
-    Strike(FaultKind),
+    Inject(FaultKind),
     /// Isolates a leader in the given direction, or cuts its power.
     Depose(MachineId, Side),
     /// Cuts the inbound links of a paused leader.
-    Deafen(MachineId),
+    BlockInbound(MachineId),
     /// Heals all partitions and clogs.
-    Join,
+    Heal,
     /// Reconnects an isolated machine.
-    Rejoin(MachineId),
+    Reconnect(MachineId),
     /// Removes the space limit from a full disk.
-    Room(MachineId),
+    FreeSpace(MachineId),
     /// Crashes a machine again, as part of a crash loop.
     Crash(MachineId),
     /// Restarts a machine. The scenario handles this action.
@@ -131,22 +131,22 @@ pub enum Plan {
 
 /// A fault that is armed and fires when a specific event occurs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ambush {
+enum Trigger {
     /// Isolates or crashes a new leader as soon as it commits an entry.
     FirstCommit(MachineId),
     /// Pauses a leader while a response is in flight to it.
-    Answer(MachineId),
+    Response(MachineId),
     /// When the second machine campaigns, isolates the first (the leader) and restarts all others.
     Campaign(MachineId, MachineId),
 }
 
 /// An event on a machine that may fire an armed fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub enum NodeEvent {
     /// The machine has committed an entry.
     Commits(MachineId),
     /// A response that confirms the machine's leadership is in flight to it.
-    IsAnswered(MachineId),
+    ResponseInFlight(MachineId),
     /// The machine has started a campaign.
     Campaigns(MachineId),
 }
@@ -163,7 +163,7 @@ pub struct View {
 
 /// Follow-up work that the scenario must do after a fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Blow {
+pub enum FollowUp {
     /// No follow-up is needed.
     Nothing,
     /// The machine's disk was wiped. Its process must restart with a new identity.
@@ -171,46 +171,46 @@ pub enum Blow {
     /// Stall the machine's applier for the given duration.
     ApplierStalls(MachineId, Time),
     /// The machine is down. Copy its disk, or roll the disk back to an earlier copy.
-    GoesBack(MachineId),
+    RollBackDisk(MachineId),
     /// Clone the machine's disk.
-    Copied(MachineId),
+    CloneDisk(MachineId),
 }
 
 /// Timeouts of the system under test, in microseconds. The nemesis scales its faults to them.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct Timeouts {
     /// Time after which an unresponsive leader is replaced.
     pub leader: Time,
     /// Time after which an unresponsive machine is considered dead.
     pub machine: Time,
     /// The largest wall clock jump that the system tolerates.
-    pub date: Time,
+    pub clock_jump: Time,
 }
 
 /// Injects faults while it is active.
 #[derive(Debug)]
 pub struct Nemesis {
     rng: Rng,
-    patience: Patience,
+    timeouts: Timeouts,
     every: BTreeMap<FaultKind, u64>,
     duration: u64,
     active: bool,
-    ambush: Option<Ambush>,
-    calm_until: u64,
+    trigger: Option<Trigger>,
+    writes_paused_until: u64,
 }
 
 impl Nemesis {
     /// Creates an inactive nemesis for the faults in `swarm`. Call [`begin`](Nemesis::begin) to
     /// start it.
-    pub fn new(swarm: &Swarm, patience: Patience, rng: Rng) -> Nemesis {
+    pub fn new(swarm: &Swarm, timeouts: Timeouts, rng: Rng) -> Nemesis {
         Nemesis {
             rng,
-            patience,
+            timeouts,
             every: swarm.faults.iter().copied().collect(),
             duration: swarm.fault_duration,
             active: false,
-            ambush: None,
-            calm_until: 0,
+            trigger: None,
+            writes_paused_until: 0,
         }
     }
 
@@ -240,7 +240,7 @@ impl Nemesis {
                 0 => 1,
                 // Depose the leader before the followers learn of its first commit.
                 1 => {
-                    self.ambush = Some(Ambush::FirstCommit(machine));
+                    self.trigger = Some(Trigger::FirstCommit(machine));
                     return;
                 }
                 _ => log_uniform(&mut self.rng, 50.0, 20_000.0) as u64,
@@ -250,37 +250,40 @@ impl Nemesis {
     }
 
     /// Fires the armed fault if it is waiting for `event`.
-    pub fn notice<N: Node<Action: From<Plan>>>(&mut self, world: &mut World<N>, moment: Moment) {
-        let Some(ambush) = self.ambush.filter(|_| self.active) else { return };
-        match (ambush, moment) {
-            (Ambush::FirstCommit(doomed), Moment::Commits(machine)) if doomed == machine => {
+    pub fn notice<N: Node<Action: From<Plan>>>(&mut self, world: &mut World<N>, event: NodeEvent) {
+        let Some(trigger) = self.trigger.filter(|_| self.active) else { return };
+        match (trigger, event) {
+            (Trigger::FirstCommit(target), NodeEvent::Commits(machine)) if target == machine => {
                 world.schedule(1, Plan::Depose(machine, Side::Both).into());
             }
-            (Ambush::Answer(leader), Moment::IsAnswered(machine)) if leader == machine => {
-                self.doze(world, machine);
-            }
-            (Ambush::Campaign(leader, usurper), Moment::Campaigns(machine))
-                if usurper == machine =>
+            (Trigger::Response(leader), NodeEvent::ResponseInFlight(machine))
+                if leader == machine =>
             {
-                self.calm_until = 0;
+                self.pause_leader(world, machine);
+            }
+            (Trigger::Campaign(leader, candidate), NodeEvent::Campaigns(machine))
+                if candidate == machine =>
+            {
+                self.writes_paused_until = 0;
                 world.network.set_isolated(leader, Side::Both, true);
-                world.schedule(2 * self.patience.leader, Plan::Join.into());
-                for machine in (0..world.len()).filter(|&other| other != leader && other != usurper)
+                world.schedule(2 * self.timeouts.leader, Plan::Heal.into());
+                for machine in
+                    (0..world.len()).filter(|&other| other != leader && other != candidate)
                 {
                     if world.process(machine).is_some() {
-                        switch_off(world, machine, BLINK);
+                        crash_and_restart(world, machine, QUICK_RESTART);
                     }
                 }
-                count(FaultKind::Usurp.plural());
+                count(FaultKind::ForceElection.counter_name());
             }
             _ => return,
         }
-        self.ambush = None;
+        self.trigger = None;
     }
 
     /// Notifies the nemesis of a leader transfer. The nemesis may cut the old leader's inbound
     /// links so that it misses the outcome.
-    pub fn hands_over<N: Node<Action: From<Plan>>>(
+    pub fn on_transfer_leader<N: Node<Action: From<Plan>>>(
         &mut self,
         world: &mut World<N>,
         machine: MachineId,
@@ -298,7 +301,7 @@ impl Nemesis {
         world.network.set_options(swarm.healthy_network.clone());
         for machine in 0..world.len() {
             let files = world.disk_mut(machine).files_mut();
-            files.set_room(None);
+            files.set_free_space(None);
             files.set_options(swarm.healthy_disk.clone());
             files.stall(0);
             world.thaw(machine);
@@ -307,8 +310,8 @@ impl Nemesis {
 
     /// Returns true if clients should pause writes. [`FaultKind::ForceElection`] needs this,
     /// because its candidate receives no entries from the leader and cannot win with a stale log.
-    pub fn is_calm(&self, now: u64) -> bool {
-        now < self.calm_until
+    pub fn pauses_writes(&self, now: u64) -> bool {
+        now < self.writes_paused_until
     }
 
     /// Performs a scheduled action. The scenario must handle [`Plan::Boot`] itself.
@@ -317,95 +320,95 @@ impl Nemesis {
         world: &mut World<N>,
         view: &View,
         plan: Plan,
-    ) -> Blow {
+    ) -> FollowUp {
         match plan {
-            Plan::Join => world.network.heal(),
-            Plan::Rejoin(machine) if self.active => {
+            Plan::Heal => world.network.heal(),
+            Plan::Reconnect(machine) if self.active => {
                 world.network.set_isolated(machine, Side::Both, false);
             }
-            Plan::Room(machine) => world.disk_mut(machine).files_mut().set_room(None),
-            Plan::Strike(kind) if self.active => {
+            Plan::FreeSpace(machine) => world.disk_mut(machine).files_mut().set_free_space(None),
+            Plan::Inject(kind) if self.active => {
                 self.plan_next(world, kind);
-                return self.strike(world, view, kind);
+                return self.inject(world, view, kind);
             }
             Plan::Depose(machine, side) if self.active && world.process(machine).is_some() => {
                 // Bring the old leader back soon after it is replaced, so that its unreplicated
                 // entries conflict with the new leader's.
-                let lasts = log_uniform(&mut self.rng, 1.0, 8.0) * self.patience.leader as f64;
+                let lasts = log_uniform(&mut self.rng, 1.0, 8.0) * self.timeouts.leader as f64;
                 let lasts = lasts as u64 + 1;
                 if side == Side::Both && self.rng.chance(0.5) {
-                    switch_off(world, machine, lasts);
+                    crash_and_restart(world, machine, lasts);
                 } else {
                     world.network.set_isolated(machine, side, true);
-                    world.schedule(lasts, Plan::Rejoin(machine).into());
+                    world.schedule(lasts, Plan::Reconnect(machine).into());
                 }
-                count(FaultKind::NewLeader.plural());
+                count(FaultKind::NewLeader.counter_name());
             }
-            Plan::Deafen(machine) if self.active => {
+            Plan::BlockInbound(machine) if self.active => {
                 world.network.set_isolated(machine, Side::In, true);
-                world.schedule(3 * self.patience.leader, Plan::Join.into());
+                world.schedule(3 * self.timeouts.leader, Plan::Heal.into());
             }
             Plan::Crash(machine) if self.active && world.process(machine).is_some() => {
                 world.crash(machine);
             }
             // Once the nemesis is inactive, only the scenario changes connectivity.
-            Plan::Strike(_)
-            | Plan::Rejoin(_)
-            | Plan::Deafen(_)
+            Plan::Inject(_)
+            | Plan::Reconnect(_)
+            | Plan::BlockInbound(_)
             | Plan::Depose(..)
             | Plan::Crash(_)
             | Plan::Boot(_) => {}
         }
-        Blow::Nothing
+        FollowUp::Nothing
     }
 
     fn plan_next<N: Node<Action: From<Plan>>>(&mut self, world: &mut World<N>, kind: FaultKind) {
         let delay = exponential(&mut self.rng, self.every[&kind]) + 1;
-        world.schedule(delay, Plan::Strike(kind).into());
+        world.schedule(delay, Plan::Inject(kind).into());
     }
 
     /// Picks a random fault duration.
-    fn lasts(&mut self) -> u64 {
+    fn pick_duration(&mut self) -> u64 {
         let mean = self.duration as f64;
         log_uniform(&mut self.rng, mean * 0.1, mean * 3.0) as u64 + 1
     }
 
-    fn strike<N: Node<Action: From<Plan>>>(
+    fn inject<N: Node<Action: From<Plan>>>(
         &mut self,
         world: &mut World<N>,
         view: &View,
         kind: FaultKind,
-    ) -> Blow {
+    ) -> FollowUp {
         let machines = world.len();
-        let drawn = index(&mut self.rng, machines);
+        let random_machine = index(&mut self.rng, machines);
         let leader = (!view.leaders.is_empty()).then(|| *pick(&mut self.rng, &view.leaders));
         // Faults on leaders are more likely to expose bugs.
-        let machine = leader.filter(|_| self.rng.chance(0.5)).unwrap_or(drawn);
-        let lasts = self.lasts();
+        let machine = leader.filter(|_| self.rng.chance(0.5)).unwrap_or(random_machine);
+        let lasts = self.pick_duration();
         let runs = world.process(machine).is_some();
-        let mut blow = Blow::Nothing;
+        let mut follow_up = FollowUp::Nothing;
         match kind {
-            FaultKind::Partition | FaultKind::IsolateLeader if machines < 2 => return blow,
+            FaultKind::Partition | FaultKind::IsolateLeader if machines < 2 => return follow_up,
             FaultKind::Crash
             | FaultKind::CutPower
             | FaultKind::Kill
             | FaultKind::CrashLoop
-            | FaultKind::Death
+            | FaultKind::LongOutage
             | FaultKind::Freeze
             | FaultKind::SyncError
             | FaultKind::Wipe
             | FaultKind::Copy
                 if !runs =>
             {
-                return blow;
+                return follow_up;
             }
-            FaultKind::Wipe if !view.spare.contains(&machine) => return blow,
-            FaultKind::Copy if view.schedulers.contains(&machine) => return blow,
-            FaultKind::Death if view.schedulers == (machine..machine + 1) => return blow,
-            FaultKind::OldDisk if 1 < view.schedulers.len() => return blow,
+            FaultKind::Wipe if !view.spare.contains(&machine) => return follow_up,
+            FaultKind::Copy if view.schedulers.contains(&machine) => return follow_up,
+            FaultKind::LongOutage if view.schedulers == (machine..machine + 1) => return follow_up,
+            FaultKind::OldDisk if 1 < view.schedulers.len() => return follow_up,
             // This fault is injected by `elected`.
-            FaultKind::NewLeader => return blow,
-            FaultKind::Crash => switch_off(world, machine, lasts),
+            FaultKind::NewLeader => return follow_up,
+            FaultKind::Crash => crash_and_restart(world, machine, lasts),
             FaultKind::CutPower => {
                 let operations = self.rng.range(0..60);
                 world.disk_mut(machine).files_mut().cut_power_after(operations);
@@ -421,7 +424,7 @@ impl Nemesis {
                         // Restart the machines either spread out or almost simultaneously.
                         let later = if self.rng.chance(0.5) { lasts } else { lasts / 50 + 1 };
                         let delay = self.rng.range(0..=later);
-                        switch_off(world, machine, delay);
+                        crash_and_restart(world, machine, delay);
                     }
                 }
             }
@@ -436,9 +439,9 @@ impl Nemesis {
                 }
                 world.schedule(at, Plan::Boot(machine).into());
             }
-            FaultKind::Death => {
+            FaultKind::LongOutage => {
                 world.kill(machine);
-                let lasts = self.patience.machine + self.rng.range(0..2 * self.patience.machine);
+                let lasts = self.timeouts.machine + self.rng.range(0..2 * self.timeouts.machine);
                 world.schedule(lasts, Plan::Boot(machine).into());
             }
             FaultKind::CrashScheduler | FaultKind::OldDisk => {
@@ -446,22 +449,22 @@ impl Nemesis {
                 let runs = |machine: &MachineId| {
                     view.schedulers.contains(machine) && world.process(*machine).is_some()
                 };
-                let Some(machine) = machines.find(runs) else { return blow };
-                switch_off(world, machine, lasts);
+                let Some(machine) = machines.find(runs) else { return follow_up };
+                crash_and_restart(world, machine, lasts);
                 if kind == FaultKind::OldDisk {
-                    blow = Blow::GoesBack(machine);
+                    follow_up = FollowUp::RollBackDisk(machine);
                 }
             }
-            FaultKind::Copy => blow = Blow::Copied(machine),
+            FaultKind::Copy => follow_up = FollowUp::CloneDisk(machine),
             FaultKind::Partition => {
                 self.partition(world, machine);
-                world.schedule(lasts, Plan::Join.into());
+                world.schedule(lasts, Plan::Heal.into());
             }
             FaultKind::IsolateLeader => {
-                let Some(leader) = leader else { return blow };
+                let Some(leader) = leader else { return follow_up };
                 let side = *pick(&mut self.rng, &[Side::Both, Side::Both, Side::In, Side::Out]);
                 world.network.set_isolated(leader, side, true);
-                world.schedule(lasts, Plan::Join.into());
+                world.schedule(lasts, Plan::Heal.into());
             }
             FaultKind::Clog => {
                 let until = world.now() + lasts;
@@ -483,61 +486,68 @@ impl Nemesis {
             FaultKind::Freeze => {
                 // Pause for about one leader timeout, or for the usual fault duration.
                 let lasts = match self.rng.chance(0.5) {
-                    true => self.rng.range(self.patience.leader / 2..2 * self.patience.leader),
+                    true => self.rng.range(self.timeouts.leader / 2..2 * self.timeouts.leader),
                     false => lasts,
                 };
-                let rest = if self.rng.chance(0.4) { Rest::Core } else { Rest::Whole };
+                let rest =
+                    if self.rng.chance(0.4) { FreezeScope::Core } else { FreezeScope::Process };
                 world.freeze(machine, lasts, rest);
             }
-            FaultKind::Doze => {
-                self.ambush = leader.map(Ambush::Answer).or(self.ambush);
-                return blow;
+            FaultKind::PauseLeader => {
+                self.trigger = leader.map(Trigger::Response).or(self.trigger);
+                return follow_up;
             }
             FaultKind::WallJump => {
-                let by = self.rng.range(0..=2 * self.patience.date) as i64;
-                world.clock_mut(machine).jump_wall(by - self.patience.date as i64);
+                let by = self.rng.range(0..=2 * self.timeouts.clock_jump) as i64;
+                world.clock_mut(machine).jump_wall(by - self.timeouts.clock_jump as i64);
             }
             FaultKind::Stall => {
                 let until = world.now() + lasts;
                 world.disk_mut(machine).files_mut().stall(until);
             }
-            FaultKind::StallApplier => blow = Blow::ApplierStalls(machine, lasts),
+            FaultKind::StallApplier => follow_up = FollowUp::ApplierStalls(machine, lasts),
             FaultKind::SyncError => {
                 let successes = self.rng.range(0..3);
                 world.disk_mut(machine).files_mut().fail_sync(successes);
             }
             FaultKind::FullDisk => {
-                let room = self.rng.range(0..2_000);
-                world.disk_mut(machine).files_mut().set_room(Some(room));
-                world.schedule(lasts, Plan::Room(machine).into());
+                let free_space = self.rng.range(0..2_000);
+                world.disk_mut(machine).files_mut().set_free_space(Some(free_space));
+                world.schedule(lasts, Plan::FreeSpace(machine).into());
             }
-            FaultKind::Usurp => {
-                let Some(leader) = leader.filter(|&leader| leader != drawn) else { return blow };
-                world.network.set_blocked(leader, drawn, true);
-                self.ambush = Some(Ambush::Campaign(leader, drawn));
-                self.calm_until = world.now() + 3 * self.patience.leader;
-                return blow;
+            FaultKind::ForceElection => {
+                let Some(leader) = leader.filter(|&leader| leader != random_machine) else {
+                    return follow_up;
+                };
+                world.network.set_blocked(leader, random_machine, true);
+                self.trigger = Some(Trigger::Campaign(leader, random_machine));
+                self.writes_paused_until = world.now() + 3 * self.timeouts.leader;
+                return follow_up;
             }
             FaultKind::Wipe => {
-                switch_off(world, machine, lasts);
+                crash_and_restart(world, machine, lasts);
                 world.wipe(machine);
-                blow = Blow::DiskLost(machine);
+                follow_up = FollowUp::DiskLost(machine);
             }
         }
-        count(kind.plural());
-        blow
+        count(kind.counter_name());
+        follow_up
     }
 
-    fn doze<N: Node<Action: From<Plan>>>(&mut self, world: &mut World<N>, machine: MachineId) {
+    fn pause_leader<N: Node<Action: From<Plan>>>(
+        &mut self,
+        world: &mut World<N>,
+        machine: MachineId,
+    ) {
         // Pause long enough for the followers to replace the leader, but not so long that it steps
         // down by itself.
-        let patience = self.patience.leader;
-        let lasts = patience + self.rng.range(patience / 10..=patience);
-        world.freeze(machine, lasts, Rest::Whole);
+        let timeouts = self.timeouts.leader;
+        let lasts = timeouts + self.rng.range(timeouts / 10..=timeouts);
+        world.freeze(machine, lasts, FreezeScope::Process);
         // Messages in flight still arrive. Later messages are dropped until some time after the
         // leader resumes.
-        world.schedule(DOZE_HEARS, Plan::Deafen(machine).into());
-        count(FaultKind::Doze.plural());
+        world.schedule(PAUSE_DELIVERY_WINDOW, Plan::BlockInbound(machine).into());
+        count(FaultKind::PauseLeader.counter_name());
     }
 
     fn partition<N: Node>(&mut self, world: &mut World<N>, machine: MachineId) {
@@ -580,7 +590,11 @@ impl Nemesis {
     }
 }
 
-fn switch_off<N: Node<Action: From<Plan>>>(world: &mut World<N>, machine: MachineId, lasts: u64) {
+fn crash_and_restart<N: Node<Action: From<Plan>>>(
+    world: &mut World<N>,
+    machine: MachineId,
+    lasts: u64,
+) {
     world.crash(machine);
     world.schedule(lasts, Plan::Boot(machine).into());
 }

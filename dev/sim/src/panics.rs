@@ -17,25 +17,25 @@ static HOOK: Once = Once::new();
 /// Returns the panic message if `body` caught a panic.
 pub fn catch<T>(body: impl FnOnce() -> thread::Result<T>) -> Result<T, String> {
     HOOK.call_once(|| {
-        let usual = panic::take_hook();
+        let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
             let is_caught = CAUGHT.with_borrow_mut(|caught| {
-                if let Some(words) = caught {
-                    *words = info.to_string().replace('\n', " ");
+                if let Some(message) = caught {
+                    *message = info.to_string().replace('\n', " ");
                     true
                 } else {
                     false
                 }
             });
             if !is_caught {
-                usual(info);
+                default_hook(info);
             }
         }));
     });
     CAUGHT.set(Some(String::new()));
     let result = body();
-    let words = CAUGHT.take().unwrap_or_default();
-    result.map_err(|_| words)
+    let message = CAUGHT.take().unwrap_or_default();
+    result.map_err(|_| message)
 }
 
 #[cfg(test)]
@@ -43,9 +43,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_becomes_words_with_its_place() {
-        let words = catch(|| panic::catch_unwind(|| panic!("seven is not {}", 8))).unwrap_err();
-        assert!(words.contains("seven is not 8") && words.contains("panics.rs"), "{words}");
+    fn captures_panic_message_and_location() {
+        let message = catch(|| panic::catch_unwind(|| panic!("seven is not {}", 8))).unwrap_err();
+        assert!(message.contains("seven is not 8") && message.contains("panics.rs"), "{message}");
         assert_eq!(catch(|| panic::catch_unwind(|| 5)), Ok(5));
     }
 }

@@ -12,7 +12,7 @@ use crate::{
 
 /// A seed that failed.
 #[derive(Clone, Debug, Serialize)]
-pub struct Red {
+pub struct Failure {
     /// The failing seed.
     pub seed: u64,
     /// The number of the event at which the violation was detected.
@@ -33,11 +33,11 @@ pub struct Totals {
     /// Number of seeds that were run.
     pub seeds: u64,
     /// The seeds that failed.
-    pub violations: Vec<Red>,
+    pub violations: Vec<Failure>,
     /// Total busy time across all threads.
     busy: Duration,
     /// Elapsed wall-clock time.
-    passed: Duration,
+    elapsed: Duration,
     /// An order-independent combination of the trace hashes of all seeds.
     hash: u64,
     counts: BTreeMap<&'static str, u64>,
@@ -51,7 +51,7 @@ struct Json<'a> {
     from: u64,
     seeds: u64,
     violations: usize,
-    red: &'a [Red],
+    red: &'a [Failure],
     virtual_hours: f64,
     seconds: f64,
     real_time_factor: f64,
@@ -75,7 +75,7 @@ impl Totals {
         self.busy += busy;
         self.hash ^= crate::hash::mix(run.hash ^ run.seed);
         if let Some((violation, event)) = run.violation {
-            self.violations.push(Red {
+            self.violations.push(Failure {
                 seed: run.seed,
                 event,
                 property: violation.property.into(),
@@ -89,8 +89,8 @@ impl Totals {
     }
 
     /// Records the elapsed time once all seeds have finished.
-    pub fn ended(mut self, passed: Duration) -> Totals {
-        self.passed = passed;
+    pub fn ended(mut self, elapsed: Duration) -> Totals {
+        self.elapsed = elapsed;
         self
     }
 
@@ -124,7 +124,7 @@ impl Totals {
             violations: self.violations.len(),
             red: &self.violations,
             virtual_hours: self.virtual_hours(),
-            seconds: self.passed.as_secs_f64(),
+            seconds: self.elapsed.as_secs_f64(),
             real_time_factor: self.real_time_factor(),
             hash: format!("{:016x}", self.hash),
             counts: &self.counts,
@@ -141,7 +141,7 @@ impl Totals {
         table.add_row(["seeds".into(), format!("{} from {}", self.seeds, self.from)]);
         table.add_row(["violations".into(), self.violations.len().to_string()]);
         table.add_row(["virtual hours".into(), format!("{:.2}", self.virtual_hours())]);
-        table.add_row(["seconds".into(), format!("{:.1}", self.passed.as_secs_f64())]);
+        table.add_row(["seconds".into(), format!("{:.1}", self.elapsed.as_secs_f64())]);
         let factor = format!("{:.0}x real time per core", self.real_time_factor());
         table.add_row(["speed".into(), factor]);
         for (name, count) in &self.counts {

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_differ_by_seed_name_and_number_and_nothing_else() {
+    fn streams_depend_only_on_seed_name_and_number() {
         let first = |mut rng: Rng| rng.u64();
         let base = first(Seed(1).numbered("disk", 2));
         assert_eq!(base, first(Seed(1).numbered("disk", 2)));
@@ -73,15 +73,17 @@ mod tests {
     }
 
     #[test]
-    fn log_uniform_stays_within_its_bounds_and_reaches_both_ends() {
+    fn log_uniform_covers_its_range() {
         let mut rng = Rng::new(1);
-        let drawn: Vec<f64> = (0..1000).map(|_| log_uniform(&mut rng, 0.001, 1.0)).collect();
-        assert!(drawn.iter().all(|value| (0.001..=1.0).contains(value)));
-        assert!(drawn.iter().any(|value| *value < 0.01) && drawn.iter().any(|value| *value > 0.1));
+        let samples: Vec<f64> = (0..1000).map(|_| log_uniform(&mut rng, 0.001, 1.0)).collect();
+        assert!(samples.iter().all(|value| (0.001..=1.0).contains(value)));
+        assert!(
+            samples.iter().any(|value| *value < 0.01) && samples.iter().any(|value| *value > 0.1)
+        );
     }
 
     #[test]
-    fn shuffling_keeps_every_item() {
+    fn shuffle_keeps_every_item() {
         let mut items: Vec<u32> = (0..20).collect();
         shuffle(&mut Rng::new(3), &mut items);
         assert_ne!(items, (0..20).collect::<Vec<_>>());

@@ -59,7 +59,7 @@ pub trait Simulation: 'static {
     /// The subcommand prefix that selects this simulation on the command line.
     const COMMAND: &'static str;
     /// The default settings.
-    const USUAL: Settings;
+    const DEFAULT_SETTINGS: Settings;
     /// The coverage that a batch of seeds must achieve.
     const REQUIRED: &'static [Required];
     /// The tables of mutants that this simulation can enable.
@@ -71,7 +71,7 @@ pub trait Simulation: 'static {
 
 /// A scenario sets up the machines, drives the workload and faults through a series of phases, and
 /// checks the outcome.
-pub(crate) trait Play: Sized {
+pub(crate) trait Scenario: Sized {
     /// The event limit per run. Exceeding it is treated as a livelock.
     const EVENTS_MAX: u64;
     /// The faults that may be injected.
@@ -92,7 +92,7 @@ pub(crate) trait Play: Sized {
     fn act(&mut self, action: <Self::Node as Node>::Action) -> Verdict;
 
     /// Processes the output of the last event, passing it to the clients and checkers.
-    fn listen(&mut self) -> Verdict;
+    fn observe(&mut self) -> Verdict;
 
     /// Returns the deadline of the current phase, or `None` once the last phase is complete.
     fn deadline(&self) -> Option<Time>;
@@ -116,12 +116,13 @@ pub(crate) trait Play: Sized {
 }
 
 /// Runs scenario `P` with the given seed.
-pub(crate) fn play<P: Play>(seed: u64, settings: Settings) -> Run {
+pub(crate) fn run_scenario<P: Scenario>(seed: u64, settings: Settings) -> Run {
     let root = Seed(seed);
     counts::take();
     switches::set(buggify(root), settings.mutant);
-    let mut play = P::new(root, Swarm::draw(root, settings.machines, P::FAULTS), settings);
-    let verdict = panics::catch(|| catch_unwind(AssertUnwindSafe(|| go_on(&mut play, settings))));
+    let mut play = P::new(root, Swarm::sample(root, settings.machines, P::FAULTS), settings);
+    let verdict =
+        panics::catch(|| catch_unwind(AssertUnwindSafe(|| event_loop(&mut play, settings))));
     let marks = switches::reset();
     let violation = match verdict {
         Ok(Ok(())) => None,
@@ -143,17 +144,17 @@ pub(crate) fn play<P: Play>(seed: u64, settings: Settings) -> Run {
     ]);
     if let Some(violation) = &violation {
         let now = world.now();
-        let where_they_are = play.describe();
+        let state = play.describe();
         let trace = &play.world().trace;
-        trace.line(now, || format!("VIOLATION {violation}{where_they_are}"));
+        trace.line(now, || format!("VIOLATION {violation}{state}"));
     }
     let violation = violation.map(|violation| (violation, event));
     Run { seed, hash, violation, counts, marks }
 }
 
-fn go_on<P: Play>(play: &mut P, settings: Settings) -> Verdict {
+fn event_loop<P: Scenario>(play: &mut P, settings: Settings) -> Verdict {
     play.begin()?;
-    play.listen()?;
+    play.observe()?;
     while let Some(deadline) = play.deadline() {
         let world = play.world();
         let events = world.trace.events();
@@ -169,7 +170,7 @@ fn go_on<P: Play>(play: &mut P, settings: Settings) -> Verdict {
         } else if let Some(action) = world.step() {
             play.act(action)?;
         }
-        play.listen()?;
+        play.observe()?;
     }
     play.finish()
 }
@@ -188,7 +189,7 @@ fn buggify(seed: Seed) -> Buggify {
 /// Returns the command that reproduces a seed.
 fn replay_command<S: Simulation>(seed: u64, settings: &Settings) -> String {
     let mut command = format!("cargo run --release -p sim -- {}replay {seed} --trace", S::COMMAND);
-    if settings.chaos != S::USUAL.chaos {
+    if settings.chaos != S::DEFAULT_SETTINGS.chaos {
         command += &format!(" --chaos {}", settings.chaos / SECOND);
     }
     if let Some(machines) = settings.machines {
@@ -291,35 +292,35 @@ pub struct MutantResult {
 pub fn mutants<S: Simulation>(
     mutants: &[Mutant],
     from: u64,
-    most: u64,
+    max_seeds: u64,
     threads: usize,
 ) -> Vec<MutantResult> {
-    mutants.iter().map(|mutant| hunt::<S>(*mutant, from, most, threads)).collect()
+    mutants.iter().map(|mutant| test_mutant::<S>(*mutant, from, max_seeds, threads)).collect()
 }
 
-fn hunt<S: Simulation>(
+fn test_mutant<S: Simulation>(
     (name, breaks): Mutant,
     from: u64,
-    most: u64,
+    max_seeds: u64,
     threads: usize,
 ) -> MutantResult {
     let mut result =
         MutantResult { name, breaks, seeds: 0, caught_by: None, property: None, details: None };
-    while result.seeds < most && result.caught_by.is_none() {
+    while result.seeds < max_seeds && result.caught_by.is_none() {
         let seeds = Seeds {
             from: from + result.seeds,
-            count: most - result.seeds,
+            count: max_seeds - result.seeds,
             time: None,
             failures_max: 1,
         };
-        let settings = Settings { mutant: Some(name), ..S::USUAL };
+        let settings = Settings { mutant: Some(name), ..S::DEFAULT_SETTINGS };
         let totals = run::<S>(seeds, settings, threads);
         result.seeds += totals.seeds;
-        let holds = |seed| S::run(seed, S::USUAL).violation.is_none();
-        if let Some(red) = totals.violations.into_iter().find(|red| holds(red.seed)) {
-            result.caught_by = Some(red.seed);
-            result.property = Some(red.property);
-            result.details = Some(red.details);
+        let passes = |seed| S::run(seed, S::DEFAULT_SETTINGS).violation.is_none();
+        if let Some(failure) = totals.violations.into_iter().find(|failure| passes(failure.seed)) {
+            result.caught_by = Some(failure.seed);
+            result.property = Some(failure.property);
+            result.details = Some(failure.details);
         }
     }
     result

@@ -11,8 +11,9 @@ use std::{path::Path, sync::Arc, time::Duration};
 use raft::{ConfState, HardState, Message, MessageBody, SnapshotMeta};
 use runtime::{Fs, Rng};
 use scheduler::{
-    Answer, Error, LogPosition, Member, Now, Order, Record, Result, ScheduleConfig, Scheduler,
-    group::{Done, Past, Replicated, Settings, Task},
+    DispatchedStep, Error, LogPosition, Member, Now, Record, Response, Result, ScheduleConfig,
+    Scheduler,
+    group::{PersistedState, Replicated, Settings, Task, TaskResult},
     storage::{Recovered, Storage, Write},
 };
 use types::{ApiMode, ClusterId, limits::TSO_UPDATE_INTERVAL};
@@ -20,7 +21,7 @@ use types::{ApiMode, ClusterId, limits::TSO_UPDATE_INTERVAL};
 use crate::{
     counts::count,
     rng::log_uniform,
-    world::{Context, Disk, Files, Life, MachineId, Node, Time, Traced},
+    world::{Context, Disk, Files, MachineId, Node, ProcessId, Time, Traced},
 };
 
 /// The log size in bytes at which the log is replaced by a snapshot.
@@ -32,22 +33,23 @@ pub(crate) const EPOCH: i64 = 1_000_000_000_000;
 
 /// The probability that a group member pauses between computing a response and checking that it may
 /// still send it.
-const PAUSES: f64 = 0.002;
+const PAUSE_PROBABILITY: f64 = 0.002;
 
 /// Microseconds until a member learns that its snapshot was not delivered.
-const STATE_LOST: Time = 500_000;
+const SNAPSHOT_TIMEOUT: Time = 500_000;
 
 /// A callback that delivers a response once it is safe to do so.
-pub(crate) type Then<N> = Box<dyn FnOnce(&mut Context<'_, N>)>;
+pub(crate) type Respond<N> = Box<dyn FnOnce(&mut Context<'_, N>)>;
 
 /// A call into the core. It returns the log position that the response depends on and the callback
 /// that delivers it, or `None` if there is no response.
-pub(crate) type Question<N> =
-    Box<dyn FnOnce(&mut Scheduler, Now) -> Option<(LogPosition, Then<N>)>>;
+pub(crate) type CoreRequest<N> =
+    Box<dyn FnOnce(&mut Scheduler, Now) -> Option<(LogPosition, Respond<N>)>>;
 
 /// A membership change request for the leader. It returns the log position that the response
 /// depends on and the callback that delivers it, or `None` if the leader rejects the change.
-pub(crate) type Change<N> = Box<dyn FnOnce(&mut Replicated, Now) -> Option<(LogPosition, Then<N>)>>;
+pub(crate) type Change<N> =
+    Box<dyn FnOnce(&mut Replicated, Now) -> Option<(LogPosition, Respond<N>)>>;
 
 /// An input to a scheduler process.
 pub(crate) enum Input<N: Node> {
@@ -56,22 +58,22 @@ pub(crate) enum Input<N: Node> {
     /// The pending disk write is durable.
     Synced,
     /// A request. A follower forwards it to the leader.
-    Question(Question<N>),
+    CoreRequest(CoreRequest<N>),
     /// A request that only the leader handles. A follower drops it.
-    ForLeader(Question<N>),
+    ForLeader(CoreRequest<N>),
     /// A membership change request.
     Change(Change<N>),
     /// A response that was computed before a pause. It is sent only if the member is still the
     /// leader in the same `generation`.
-    Leave { reign: u64, after: LogPosition, then: Then<N> },
+    DelayedResponse { generation: u64, after: LogPosition, respond: Respond<N> },
     /// A message from another member.
-    Letter(Letter),
+    Envelope(Envelope),
     /// A message to another member was not delivered.
-    Unheard(Box<Message>),
+    Undelivered(Box<Message>),
     /// A snapshot was delivered to the member with this id.
-    StateSent(u64),
+    SnapshotSent(u64),
     /// Another member reports that this member was removed from the group.
-    Gone,
+    Removed,
 }
 
 impl<N: Node> Traced for Input<N> {
@@ -79,66 +81,66 @@ impl<N: Node> Traced for Input<N> {
         match self {
             Input::Tick => 1,
             Input::Synced => 2,
-            Input::Question(_) => 3,
+            Input::CoreRequest(_) => 3,
             Input::ForLeader(_) => 4,
-            Input::Leave { .. } => 5,
-            Input::Letter(letter) => letter.number(),
-            Input::Unheard(_) => 6,
-            Input::StateSent(_) => 7,
+            Input::DelayedResponse { .. } => 5,
+            Input::Envelope(envelope) => envelope.number(),
+            Input::Undelivered(_) => 6,
+            Input::SnapshotSent(_) => 7,
             Input::Change(_) => 8,
-            Input::Gone => 9,
+            Input::Removed => 9,
         }
     }
 }
 
 /// A Raft message between scheduler members, along with its sender.
 #[derive(Clone, Debug)]
-pub(crate) struct Letter {
+pub(crate) struct Envelope {
     message: Box<Message>,
     /// The sending process, which is notified of the delivery status.
-    sender: Life,
+    sender: ProcessId,
 }
 
-impl Traced for Letter {
+impl Traced for Envelope {
     fn number(&self) -> u64 {
         self.message.number()
     }
 }
 
-impl<N: Node> From<(MachineId, Letter)> for Input<N> {
-    fn from((_, letter): (MachineId, Letter)) -> Input<N> {
-        Input::Letter(letter)
+impl<N: Node> From<(MachineId, Envelope)> for Input<N> {
+    fn from((_, envelope): (MachineId, Envelope)) -> Input<N> {
+        Input::Envelope(envelope)
     }
 }
 
 impl<N: Node> Input<N> {
     /// Returns the input that notifies the sender that this input was not delivered, if the sender
     /// needs one.
-    pub(crate) fn unheard(self) -> Option<Input<N>> {
+    pub(crate) fn undelivered(self) -> Option<Input<N>> {
         match self {
-            Input::Letter(letter) => Some(Input::Unheard(letter.message)),
+            Input::Envelope(envelope) => Some(Input::Undelivered(envelope.message)),
             _ => None,
         }
     }
 }
 
 /// Hooks that connect a scheduler process to the rest of a simulation.
-pub(crate) trait Surroundings: Node {
+pub(crate) trait SchedulerEnv: Node {
     /// Delivers an operator step to the leader of its region.
-    fn deliver(_order: Order, _context: &mut Context<'_, Self>) {}
+    fn deliver(_order: DispatchedStep, _context: &mut Context<'_, Self>) {}
 
     /// Returns the machine that hosts `member`.
-    fn home_of(member: u64, _outside: &Self::Outside) -> MachineId {
+    fn machine_of(member: u64, _outside: &Self::Harness) -> MachineId {
         member as MachineId - 1
     }
 
     /// Returns true once fault injection has ended, after which members no longer pause.
-    fn is_calm(_outside: &Self::Outside) -> bool {
+    fn faults_ended(_outside: &Self::Harness) -> bool {
         false
     }
 
     /// Called when the member on this machine starts serving requests as the leader.
-    fn is_led(_context: &mut Context<'_, Self>) {}
+    fn on_leader_ready(_context: &mut Context<'_, Self>) {}
 }
 
 /// A running scheduler process.
@@ -146,34 +148,34 @@ pub(crate) struct SchedulerProcess<N: Node> {
     id: u64,
     member: Replicated,
     storage: Storage,
-    under_way: Option<UnderWay>,
+    in_flight: Option<InFlight>,
     /// Deferred responses that depend on uncommitted log positions.
-    held: Vec<(LogPosition, Then<N>)>,
+    deferred: Vec<(LogPosition, Respond<N>)>,
     /// Whether the member was serving requests at the last check.
     serves: bool,
     /// The number of times the member has reloaded its state after losing leadership.
-    reign: u64,
+    generation: u64,
 }
 
 /// An in-flight disk task. The write may take effect long before its completion is reported.
-enum UnderWay {
+enum InFlight {
     Begun(Task),
-    Done(Done),
+    Done(TaskResult),
 }
 
-fn folder() -> &'static Path {
+fn data_dir() -> &'static Path {
     Path::new("/scheduler")
 }
 
 /// Writes the initial scheduler state to an empty disk. `members` lists the group's members and is
 /// empty for a standalone scheduler.
-pub(crate) fn found(files: &Files, core: &Scheduler, members: &[u64]) {
+pub(crate) fn bootstrap(files: &Files, core: &Scheduler, members: &[u64]) {
     let fs = files.fs();
-    let made = fs.create_dir_all(folder()).and_then(|()| fs.sync_dir(Path::new("/")));
-    made.expect("creating a directory on an empty disk should succeed");
+    let dir_created = fs.create_dir_all(data_dir()).and_then(|()| fs.sync_dir(Path::new("/")));
+    dir_created.expect("creating a directory on an empty disk should succeed");
     let (mut records, position) = (core.snapshot(), core.position());
     records.extend(members.iter().map(|&id| Record::MemberPut(first_member(id))));
-    let created = Storage::create(Arc::new(fs.clone()), folder(), &records, position, LOG_BYTES);
+    let created = Storage::create(Arc::new(fs.clone()), data_dir(), &records, position, LOG_BYTES);
     let mut storage = created.expect("creating a log on an empty disk should succeed");
     if !members.is_empty() {
         let conf = ConfState::of_voters(members.iter().copied());
@@ -188,10 +190,10 @@ pub(crate) fn found(files: &Files, core: &Scheduler, members: &[u64]) {
 /// Initialises an empty disk for a member that was added to an existing group.
 pub(crate) fn join(files: &Files, cluster_id: ClusterId, api_mode: ApiMode) {
     let fs = files.fs();
-    let made = fs.create_dir_all(folder()).and_then(|()| fs.sync_dir(Path::new("/")));
-    made.expect("creating a directory on an empty disk should succeed");
+    let dir_created = fs.create_dir_all(data_dir()).and_then(|()| fs.sync_dir(Path::new("/")));
+    dir_created.expect("creating a directory on an empty disk should succeed");
     let records = [Record::Created { cluster_id, api_mode }];
-    let created = Storage::create_joining(Arc::new(fs.clone()), folder(), &records, LOG_BYTES);
+    let created = Storage::create_joining(Arc::new(fs.clone()), data_dir(), &records, LOG_BYTES);
     let _ = created.expect("creating a log on an empty disk should succeed");
 }
 
@@ -217,21 +219,22 @@ pub(crate) fn settings(
     learns: bool,
     rng: Rng,
 ) -> Settings {
-    Settings { member, schedule, restore: |_, _| {}, learns, rng }
+    Settings { member, schedule, restore: |_, _| {}, recover_from_stores: learns, rng }
 }
 
 /// Recovers the scheduler state from a disk.
-fn read(files: &Files) -> Result<(Storage, Past)> {
+fn read(files: &Files) -> Result<(Storage, PersistedState)> {
     let fs: Arc<dyn Fs> = Arc::new(files.fs().clone());
-    let found = Storage::open(fs, folder(), LOG_BYTES)?;
+    let found = Storage::open(fs, data_dir(), LOG_BYTES)?;
     let Recovered { storage, records, position, group, .. } = found;
-    let scheduler = Scheduler::recover(records, position).expect("recovered records should be consistent");
-    Ok((storage, Past { scheduler, group }))
+    let scheduler =
+        Scheduler::recover(records, position).expect("recovered records should be consistent");
+    Ok((storage, PersistedState { scheduler, group }))
 }
 
 impl<N> SchedulerProcess<N>
 where
-    N: Surroundings<Input: From<Input<N>>, Message: From<Letter>> + 'static,
+    N: SchedulerEnv<Input: From<Input<N>>, Message: From<Envelope>> + 'static,
 {
     /// Starts a scheduler from the state on disk.
     ///
@@ -241,8 +244,16 @@ where
         let (storage, past) = read(files)?;
         let id = settings.member.id;
         let member = Replicated::new(past, settings, now)?;
-        let (under_way, held) = (None, Vec::new());
-        Ok(SchedulerProcess { id, member, storage, under_way, held, serves: false, reign: 0 })
+        let (in_flight, deferred) = (None, Vec::new());
+        Ok(SchedulerProcess {
+            id,
+            member,
+            storage,
+            in_flight,
+            deferred,
+            serves: false,
+            generation: 0,
+        })
     }
 
     /// Returns the scheduler state for read-only inspection.
@@ -252,7 +263,7 @@ where
 
     /// Returns true if this member is serving requests.
     pub(crate) fn serves(&self) -> bool {
-        self.member.serves()
+        self.member.is_serving()
     }
 
     /// Returns the voters as known to this member.
@@ -261,8 +272,8 @@ where
     }
 
     /// Returns true if there are no deferred responses.
-    pub(crate) fn has_said_all(&self) -> bool {
-        self.held.is_empty()
+    pub(crate) fn has_no_deferred(&self) -> bool {
+        self.deferred.is_empty()
     }
 
     /// Returns true if the log is committed up to `after`.
@@ -278,64 +289,71 @@ where
             Input::Tick => {
                 self.member.tick(now)?;
                 if self.serves() {
-                    let Answer { value: orders, after } =
-                        self.ask(now, |core, _| core.take_orders())?;
+                    let Response { value: orders, after } =
+                        self.call(now, |core, _| core.take_dispatched_steps())?;
                     for order in orders {
-                        let then = move |context: &mut Context<'_, N>| N::deliver(order, context);
-                        self.hold(after, Box::new(then), context);
+                        let respond =
+                            move |context: &mut Context<'_, N>| N::deliver(order, context);
+                        self.defer(after, Box::new(respond), context);
                     }
                 }
                 context.timer(micros(TSO_UPDATE_INTERVAL), Input::Tick.into());
             }
             Input::Synced => self.finish_task(now)?,
-            Input::Question(question) | Input::ForLeader(question) if self.serves() => {
-                if let Some((after, then)) = self.ask(now, question)? {
-                    self.hold(after, then, context);
+            Input::CoreRequest(request) | Input::ForLeader(request) if self.serves() => {
+                if let Some((after, respond)) = self.call(now, request)? {
+                    self.defer(after, respond, context);
                 }
             }
-            Input::Question(question) => {
+            Input::CoreRequest(request) => {
                 if let Some(leader) = self.member.leader() {
-                    let to = N::home_of(leader, context.outside);
+                    let to = N::machine_of(leader, context.harness);
                     if let Some(time) = arrival(to, context) {
                         count("questions_passed_on");
-                        context.reach(time - context.now(), to, Input::ForLeader(question).into());
+                        context.schedule_input(
+                            time - context.now(),
+                            to,
+                            Input::ForLeader(request).into(),
+                        );
                     }
                 }
             }
             Input::ForLeader(_) => {}
             Input::Change(change) => {
-                if let Some((after, then)) = change(&mut self.member, now) {
-                    self.hold(after, then, context);
+                if let Some((after, respond)) = change(&mut self.member, now) {
+                    self.defer(after, respond, context);
                 }
             }
-            Input::Leave { reign, after, then } => {
-                if reign == self.reign && self.member.may_answer(after, now.monotonic) {
-                    then(context);
+            Input::DelayedResponse { generation, after, respond } => {
+                if generation == self.generation && self.member.may_respond(after, now.monotonic) {
+                    respond(context);
                 } else {
                     count("answers_too_late");
                 }
             }
             // The recipient's machine now hosts a different member.
-            Input::Letter(Letter { message, sender }) if message.to != self.id => {
-                context.tell(1, sender, Input::Unheard(message).into());
+            Input::Envelope(Envelope { message, sender }) if message.to != self.id => {
+                context.notify(1, sender, Input::Undelivered(message).into());
             }
-            Input::Letter(Letter { message, sender }) if self.member.has_left(message.from) => {
-                context.tell(1, sender, Input::Gone.into());
+            Input::Envelope(Envelope { message, sender })
+                if self.member.is_removed(message.from) =>
+            {
+                context.notify(1, sender, Input::Removed.into());
             }
-            Input::Letter(Letter { message, sender }) => {
+            Input::Envelope(Envelope { message, sender }) => {
                 if matches!(message.body, MessageBody::Snapshot(_)) {
-                    context.tell(1, sender, Input::StateSent(message.to).into());
+                    context.notify(1, sender, Input::SnapshotSent(message.to).into());
                 }
                 self.member.step(*message, now)?;
             }
-            Input::Unheard(message) if matches!(message.body, MessageBody::Snapshot(_)) => {
-                self.member.state_sent(message.to, false, now)?;
+            Input::Undelivered(message) if matches!(message.body, MessageBody::Snapshot(_)) => {
+                self.member.report_snapshot(message.to, false, now)?;
             }
-            Input::Unheard(message) => self.member.unreachable(message.to, now)?,
-            Input::StateSent(to) => self.member.state_sent(to, true, now)?,
-            Input::Gone => return Err(Error::MemberGone { id: self.id }),
+            Input::Undelivered(message) => self.member.unreachable(message.to, now)?,
+            Input::SnapshotSent(to) => self.member.report_snapshot(to, true, now)?,
+            Input::Removed => return Err(Error::MemberRemoved { id: self.id }),
         }
-        self.go_on(context)
+        self.advance(context)
     }
 
     /// Runs `act` on the leader's core and starts persisting the resulting changes.
@@ -344,59 +362,69 @@ where
         context: &mut Context<'_, N>,
         act: impl FnOnce(&mut Scheduler, Now) -> T,
     ) -> Result<T> {
-        let answer = self.ask(now_of(context), act)?;
-        self.go_on(context)?;
-        Ok(answer)
+        let result = self.call(now_of(context), act)?;
+        self.advance(context)?;
+        Ok(result)
     }
 
-    fn ask<T>(&mut self, now: Now, ask: impl FnOnce(&mut Scheduler, Now) -> T) -> Result<T> {
+    fn call<T>(&mut self, now: Now, call: impl FnOnce(&mut Scheduler, Now) -> T) -> Result<T> {
         // The caller tracks the log position that the response depends on.
         let after = LogPosition::default();
-        self.member.ask(now, |core, now| Ok(Answer { value: ask(core, now), after }))?.0
+        self.member
+            .handle_request(now, |core, now| Ok(Response { value: call(core, now), after }))?
+            .0
     }
 
     /// Calls `respond` once the log is committed up to `after`.
-    pub(crate) fn hold(&mut self, after: LogPosition, then: Then<N>, context: &mut Context<'_, N>) {
+    pub(crate) fn defer(
+        &mut self,
+        after: LogPosition,
+        respond: Respond<N>,
+        context: &mut Context<'_, N>,
+    ) {
         if !self.is_durable(after) {
-            self.held.push((after, then));
+            self.deferred.push((after, respond));
         } else if 1 < self.member.voters().len()
-            && context.rng.chance(PAUSES)
-            && !N::is_calm(context.outside)
+            && context.rng.chance(PAUSE_PROBABILITY)
+            && !N::faults_ended(context.harness)
         {
             let lasts = log_uniform(context.rng, 1_000.0, 5_000_000.0) as Time;
-            context.stand_still(lasts);
-            context.after(0, Input::Leave { reign: self.reign, after, then }.into());
-        } else if self.member.may_answer(after, now_of(context).monotonic) {
-            then(context);
+            context.freeze(lasts);
+            context.after(
+                0,
+                Input::DelayedResponse { generation: self.generation, after, respond }.into(),
+            );
+        } else if self.member.may_respond(after, now_of(context).monotonic) {
+            respond(context);
         }
     }
 
     /// Transfers leadership to another member, if there is one.
-    pub(crate) fn hand_over(&mut self, context: &mut Context<'_, N>) -> Result<()> {
+    pub(crate) fn transfer_leader(&mut self, context: &mut Context<'_, N>) -> Result<()> {
         // The transfer is rejected if this member is not the leader.
         let _ = self.member.transfer_leader(now_of(context), None);
-        self.go_on(context)
+        self.advance(context)
     }
 
     /// Completes all pending disk tasks synchronously.
     pub(crate) fn flush(&mut self, context: &mut Context<'_, N>) -> Result<()> {
-        while self.under_way.is_some() {
+        while self.in_flight.is_some() {
             self.finish_task(now_of(context))?;
-            self.go_on(context)?;
+            self.advance(context)?;
         }
         Ok(())
     }
 
     /// Processes the member's pending output: disk tasks, messages and committed responses. Reloads
     /// the state if the member lost leadership.
-    fn go_on(&mut self, context: &mut Context<'_, N>) -> Result<()> {
-        if self.under_way.is_none() {
-            if self.member.is_over() {
+    fn advance(&mut self, context: &mut Context<'_, N>) -> Result<()> {
+        if self.in_flight.is_none() {
+            if self.member.needs_reload() {
                 let (storage, past) = read(context.disk.files())?;
                 self.storage = storage;
-                self.member.begin_again(past, now_of(context))?;
-                self.reign += 1;
-                self.held.clear();
+                self.member.reload(past, now_of(context))?;
+                self.generation += 1;
+                self.deferred.clear();
                 count("schedulers_deposed");
             }
             self.begin_task(context)?;
@@ -404,16 +432,16 @@ where
         for message in self.member.take_messages() {
             send(message, context);
         }
-        if self.member.is_over() {
+        if self.member.needs_reload() {
             // Leadership was lost, so drop the deferred responses.
-            self.held.clear();
+            self.deferred.clear();
         }
         let committed = self.member.committed();
-        for (_, then) in self.held.extract_if(.., |(after, _)| *after <= committed) {
-            then(context);
+        for (_, respond) in self.deferred.extract_if(.., |(after, _)| *after <= committed) {
+            respond(context);
         }
-        if !std::mem::replace(&mut self.serves, self.member.serves()) && self.serves {
-            N::is_led(context);
+        if !std::mem::replace(&mut self.serves, self.member.is_serving()) && self.serves {
+            N::on_leader_ready(context);
         }
         Ok(())
     }
@@ -421,9 +449,9 @@ where
     /// Submits the next disk task, if there is one.
     fn begin_task(&mut self, context: &mut Context<'_, N>) -> Result<()> {
         let Some(task) = self.member.next_task(now_of(context))? else { return Ok(()) };
-        self.under_way = Some(match context.rng.chance(0.5) {
-            true => UnderWay::Begun(task),
-            false => UnderWay::Done(self.perform(task)?),
+        self.in_flight = Some(match context.rng.chance(0.5) {
+            true => InFlight::Begun(task),
+            false => InFlight::Done(self.perform(task)?),
         });
         let now = context.now();
         let files = context.disk.files_mut();
@@ -432,18 +460,18 @@ where
         Ok(())
     }
 
-    fn perform(&mut self, task: Task) -> Result<Done> {
+    fn perform(&mut self, task: Task) -> Result<TaskResult> {
         let done = task.perform(&mut self.storage)?;
         if self.storage.needs_snapshot() {
-            self.member.shorten_log();
+            self.member.request_compaction();
         }
         Ok(done)
     }
 
     fn finish_task(&mut self, now: Now) -> Result<()> {
-        let done = match self.under_way.take() {
-            Some(UnderWay::Begun(task)) => self.perform(task)?,
-            Some(UnderWay::Done(done)) => done,
+        let done = match self.in_flight.take() {
+            Some(InFlight::Begun(task)) => self.perform(task)?,
+            Some(InFlight::Done(done)) => done,
             None => return Ok(()),
         };
         self.member.task_done(done, now)
@@ -459,18 +487,18 @@ fn arrival<N: Node>(to: MachineId, context: &mut Context<'_, N>) -> Option<Time>
 /// Sends a message to another member.
 fn send<N>(message: Message, context: &mut Context<'_, N>)
 where
-    N: Surroundings<Input: From<Input<N>>, Message: From<Letter>>,
+    N: SchedulerEnv<Input: From<Input<N>>, Message: From<Envelope>>,
 {
     context.line(|| format!("-> member {} {:?}", message.to, message.body));
-    let to = N::home_of(message.to, context.outside);
-    let letter = Letter { message: Box::new(message), sender: context.life() };
-    if !matches!(letter.message.body, MessageBody::Snapshot(_)) {
-        return context.send(to, letter.into());
+    let to = N::machine_of(message.to, context.harness);
+    let envelope = Envelope { message: Box::new(message), sender: context.pid() };
+    if !matches!(envelope.message.body, MessageBody::Snapshot(_)) {
+        return context.send(to, envelope.into());
     }
     // The sender of a snapshot always learns whether it was delivered.
     match arrival(to, context) {
-        None => context.after(STATE_LOST, Input::Unheard(letter.message).into()),
-        Some(time) => context.arrives(time, to, letter.into()),
+        None => context.after(SNAPSHOT_TIMEOUT, Input::Undelivered(envelope.message).into()),
+        Some(time) => context.deliver_at(time, to, envelope.into()),
     }
 }
 

@@ -47,10 +47,10 @@ pub struct Swarm {
 impl Swarm {
     /// Samples the configuration for `seed`, enabling a subset of `faults`. `machines` overrides
     /// the number of machines.
-    pub fn draw(seed: Seed, machines: Option<usize>, faults: &[Fault]) -> Swarm {
+    pub fn sample(seed: Seed, machines: Option<usize>, faults: &[Fault]) -> Swarm {
         let rng = &mut seed.stream("swarm");
-        let drawn = *pick(rng, &[1, 2, 3, 3, 3, 4, 5, 5, 5, 6, 7]);
-        let machines = machines.unwrap_or(drawn);
+        let sampled = *pick(rng, &[1, 2, 3, 3, 3, 4, 5, 5, 5, 6, 7]);
+        let machines = machines.unwrap_or(sampled);
         let tie_break = if rng.chance(0.5) { TieBreak::Fifo } else { TieBreak::Random };
         let healthy_network = NetworkOptions::healthy(
             log_uniform(rng, 20.0, 1_000.0) as u64,
@@ -76,8 +76,8 @@ impl Swarm {
         let share = *pick(rng, &[0.0, 0.25, 0.5, 0.5, 0.75]);
         let faults = faults
             .iter()
-            .filter_map(|&(kind, fierce, mild)| {
-                let every = (log_uniform(rng, fierce, mild) * SECOND as f64) as u64;
+            .filter_map(|&(kind, min_interval, max_interval)| {
+                let every = (log_uniform(rng, min_interval, max_interval) * SECOND as f64) as u64;
                 rng.chance(share).then_some((kind, every))
             })
             .collect();
@@ -133,14 +133,14 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::{raft::RaftGroup, runner::Play};
+    use crate::{raft::RaftGroup, runner::Scenario};
 
     const FAULTS: &[Fault] = RaftGroup::FAULTS;
 
     #[test]
-    fn seeds_cover_every_size_and_every_fault_and_leave_each_out() {
+    fn seeds_vary_cluster_size_and_enabled_faults() {
         let swarms: Vec<Swarm> =
-            (0..300).map(|seed| Swarm::draw(Seed(seed), None, FAULTS)).collect();
+            (0..300).map(|seed| Swarm::sample(Seed(seed), None, FAULTS)).collect();
         let sizes: BTreeSet<usize> = swarms.iter().map(|swarm| swarm.machines).collect();
         assert_eq!(sizes, (1..=7).collect());
         for &(kind, ..) in FAULTS {
@@ -150,12 +150,12 @@ mod tests {
                 .count();
             assert!((60..240).contains(&with), "{kind:?}: {with}");
         }
-        assert_eq!(Swarm::draw(Seed(7), None, FAULTS), Swarm::draw(Seed(7), None, FAULTS));
+        assert_eq!(Swarm::sample(Seed(7), None, FAULTS), Swarm::sample(Seed(7), None, FAULTS));
     }
 
     #[test]
-    fn no_clock_is_faster_than_another_by_more_than_declared() {
-        for swarm in (0..200).map(|seed| Swarm::draw(Seed(seed), None, FAULTS)) {
+    fn clock_drift_stays_within_declared_bound() {
+        for swarm in (0..200).map(|seed| Swarm::sample(Seed(seed), None, FAULTS)) {
             let passed: Vec<u64> = swarm
                 .clocks
                 .iter()

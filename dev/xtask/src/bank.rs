@@ -10,14 +10,14 @@ use std::{fs, path::Path, time::Duration};
 
 use crate::{
     clients::{encrypted, run_script},
-    programs::{self, BUILD_LIMIT, Engine},
-    run::{Executed, cache, capture, limited, side_by_side, stream},
+    programs::{self, BUILD_TIMEOUT, Engine},
+    run::{Executed, cache, capture, in_parallel, stream, with_timeout},
 };
 
-const VERSION_LIMIT: Duration = Duration::from_secs(60);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of transfers to run against the TLS cluster.
-const ENCRYPTED: u64 = 100;
+const TLS_TRANSFERS: u64 = 100;
 
 /// A third-party client and the recipe for building its test program.
 struct Client {
@@ -37,41 +37,41 @@ const CLIENTS: [Client; 2] = [
 /// Runs the bank test against the default release build, with every client whose toolchain is
 /// installed.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::product(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root, Engine::Default)?;
     let (mut programs, mut missing) = (Vec::new(), Vec::new());
     for Client { name, tool: [tool, version], build } in CLIENTS {
-        if capture(limited(VERSION_LIMIT, tool).arg(version)).is_err() {
+        if capture(with_timeout(VERSION_TIMEOUT, tool).arg(version)).is_err() {
             missing.push(format!("{name} needs {tool}, which is not installed"));
             continue;
         }
-        let folder = cache("clients")?.join(format!("bank-{name}"));
-        fs::create_dir_all(&folder)?;
-        programs.push((name, build(&root.join("tests/clients"), &folder)?));
+        let out_dir = cache("clients")?.join(format!("bank-{name}"));
+        fs::create_dir_all(&out_dir)?;
+        programs.push((name, build(&root.join("tests/clients"), &out_dir)?));
     }
-    let checks = side_by_side(&programs, |program| {
-        let with_tls = encrypted(root, &binary, program, ENCRYPTED)?;
+    let checks = in_parallel(&programs, |program| {
+        let with_tls = encrypted(root, &binary, program, TLS_TRANSFERS)?;
         Ok(with_tls + run_script(root, "bank.py", &binary, program)?)
     })?;
     let skipped = (!missing.is_empty()).then(|| missing.join(", "));
     Ok(Executed { skipped, ..Executed::new(checks, "transfers and other checks") })
 }
 
-fn go(source: &Path, folder: &Path) -> anyhow::Result<Vec<String>> {
-    let program = folder.join("bank");
-    let mut command = limited(BUILD_LIMIT, "go");
+fn go(source: &Path, out_dir: &Path) -> anyhow::Result<Vec<String>> {
+    let program = out_dir.join("bank");
+    let mut command = with_timeout(BUILD_TIMEOUT, "go");
     command.current_dir(source.join("go")).args(["build", "-o"]).arg(&program).arg(".");
     stream(&mut command)?;
     Ok(vec![program.display().to_string()])
 }
 
-fn java(source: &Path, folder: &Path) -> anyhow::Result<Vec<String>> {
-    let path = folder.join("classpath");
-    let mut command = limited(BUILD_LIMIT, "mvn");
+fn java(source: &Path, out_dir: &Path) -> anyhow::Result<Vec<String>> {
+    let path = out_dir.join("classpath");
+    let mut command = with_timeout(BUILD_TIMEOUT, "mvn");
     command.args(["--quiet", "--batch-mode", "--file"]).arg(source.join("java/pom.xml"));
-    command.arg(format!("-Dfolder={}", folder.display()));
+    command.arg(format!("-Dfolder={}", out_dir.display()));
     command.arg(format!("-Dmdep.outputFile={}", path.display()));
     stream(command.args(["compile", "dependency:build-classpath"]))?;
-    let others = fs::read_to_string(&path)?;
-    let path = format!("{}:{}", folder.join("classes").display(), others.trim());
+    let dependencies = fs::read_to_string(&path)?;
+    let path = format!("{}:{}", out_dir.join("classes").display(), dependencies.trim());
     Ok(["java", "-cp", &path, "Bank"].map(str::to_owned).into())
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::bail;
 
 use crate::{
-    programs::{self, BUILD_LIMIT, Engine},
+    programs::{self, BUILD_TIMEOUT, Engine},
     run::{Executed, cargo, stream, tests_passed},
     tidy,
 };
@@ -16,19 +16,19 @@ fn packages(root: &Path) -> anyhow::Result<u64> {
 }
 
 pub(crate) fn fmt(root: &Path) -> anyhow::Result<Executed> {
-    stream(cargo(root, BUILD_LIMIT).args(["fmt", "--all", "--check"]))?;
+    stream(cargo(root, BUILD_TIMEOUT).args(["fmt", "--all", "--check"]))?;
     Ok(Executed::new(packages(root)?, "packages formatted"))
 }
 
 pub(crate) fn clippy(root: &Path) -> anyhow::Result<Executed> {
-    let mut command = cargo(root, BUILD_LIMIT);
+    let mut command = cargo(root, BUILD_TIMEOUT);
     command.args(["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]);
     stream(&mut command)?;
     Ok(Executed::new(packages(root)?, "packages without warnings"))
 }
 
 pub(crate) fn doc(root: &Path) -> anyhow::Result<Executed> {
-    let mut command = cargo(root, BUILD_LIMIT);
+    let mut command = cargo(root, BUILD_TIMEOUT);
     // Include private items, because these docs are mainly read by contributors.
     command
         .args(["doc", "--workspace", "--no-deps", "--document-private-items"])
@@ -39,12 +39,12 @@ pub(crate) fn doc(root: &Path) -> anyhow::Result<Executed> {
 
 /// Runs `cargo test --workspace`, the test command given in the README.
 pub(crate) fn test(root: &Path) -> anyhow::Result<Executed> {
-    test_at_length(root, 1)
+    test_scaled(root, 1)
 }
 
 /// The environment variables that set the iteration counts of randomised tests, with their default
 /// values.
-const LENGTHS: [(&str, u64); 11] = [
+const ITERATIONS: [(&str, u64); 11] = [
     ("BACKUP_KILLS", 10),
     ("CLIENT_HISTORIES", 300),
     ("CONVERGENCE_SEEDS", 16),
@@ -60,17 +60,20 @@ const LENGTHS: [(&str, u64); 11] = [
 
 /// Runs all tests with `times` the default number of seeds, histories and states. If `times` is
 /// above 1, the transaction tests also explore every interleaving.
-pub(crate) fn test_at_length(root: &Path, times: u64) -> anyhow::Result<Executed> {
-    let mut command = cargo(root, BUILD_LIMIT * u32::try_from(times)?);
+pub(crate) fn test_scaled(root: &Path, times: u64) -> anyhow::Result<Executed> {
+    let mut command = cargo(root, BUILD_TIMEOUT * u32::try_from(times)?);
     command.args(["test", "--workspace"]);
     if 1 < times {
-        command.envs(LENGTHS.map(|(name, usual)| (name, (usual * times).to_string())));
+        command.envs(ITERATIONS.map(|(name, default)| (name, (default * times).to_string())));
         command.env("TXN_TROUBLE", "all");
     }
     let output = stream(&mut command)?;
-    let how =
-        if 1 < times { format!(", with {times} times the default iterations") } else { String::new() };
-    Ok(Executed::new(tests_passed(&output)?, format!("tests{how}")))
+    let suffix = if 1 < times {
+        format!(", with {times} times the default iterations")
+    } else {
+        String::new()
+    };
+    Ok(Executed::new(tests_passed(&output)?, format!("tests{suffix}")))
 }
 
 /// Runs the engine conformance tests and the fsync failure tests on RocksDB.
@@ -79,7 +82,7 @@ pub(crate) fn rocksdb(root: &Path) -> anyhow::Result<Executed> {
     let store = ["-p", "storage", "--features", "rocksdb", "--test", "it", "on_rocksdb"].as_slice();
     let (mut passed, mut on_rocksdb) = (0, 0);
     for tests in [contract, store] {
-        let mut command = cargo(root, BUILD_LIMIT);
+        let mut command = cargo(root, BUILD_TIMEOUT);
         command.args(["test", "--release"]).args(tests);
         let output = stream(&mut command)?;
         let is_on_rocksdb = |line: &&str| line.contains("rocksdb") && line.ends_with("... ok");
@@ -95,6 +98,6 @@ pub(crate) fn rocksdb(root: &Path) -> anyhow::Result<Executed> {
 
 /// Builds the default release binary.
 pub(crate) fn release(root: &Path) -> anyhow::Result<Executed> {
-    programs::product(root, Engine::Default)?;
+    programs::build_tinykv(root, Engine::Default)?;
     Ok(Executed::new(1, "release build"))
 }

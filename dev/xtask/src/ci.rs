@@ -4,7 +4,7 @@
 //! unless the machine cannot run it, for example without root or loop devices. The summary lists
 //! every skipped or omitted step with the reason.
 
-mod choice;
+mod selection;
 mod stamps;
 mod steps;
 
@@ -15,12 +15,12 @@ use clap::Args;
 
 use self::{
     stamps::Stamps,
-    steps::{Layer, STEPS, Step, TEST},
+    steps::{STEPS, Step, TEST, Trigger},
 };
 use crate::{
     programs,
     run::{cache, now},
-    sources::{Contents, seed},
+    sources::{FileHashes, seed},
 };
 
 /// Arguments of `cargo xtask ci`.
@@ -46,12 +46,12 @@ pub(crate) struct CiArgs {
 /// Runs the steps selected by `args`.
 pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
     if args.list {
-        for Step { name, what, minutes, layer, .. } in STEPS {
+        for Step { name, description, minutes, trigger: layer, .. } in STEPS {
             let when = match layer {
-                Layer::EveryRun => "every run",
-                Layer::WhenChanged(_) => "when changed",
+                Trigger::EveryRun => "every run",
+                Trigger::WhenChanged(_) => "when changed",
             };
-            println!("{name:18} {minutes:2} min  {when:12}  {what}");
+            println!("{name:18} {minutes:2} min  {when:12}  {description}");
         }
         return Ok(());
     }
@@ -65,7 +65,7 @@ pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
         keep_going: args.keep_going,
         begin: now(),
         stamps: Stamps::new(cache("stamps")?),
-        contents: Contents::read(root)?,
+        contents: FileHashes::read(root)?,
         summary: Vec::new(),
         passed: 0,
         failed: 0,
@@ -73,7 +73,7 @@ pub(crate) fn run(root: &Path, args: &CiArgs) -> anyhow::Result<()> {
     if args.only.is_empty() {
         let always = STEPS.iter().filter(|step| step.sources().is_none());
         run.all(always.filter(|step| !(args.no_test && step.name == TEST)))?;
-        run.long_proofs(Duration::from_secs(60 * args.minutes))?;
+        run.long_steps(Duration::from_secs(60 * args.minutes))?;
     } else {
         run.all(STEPS.iter().filter(|step| args.only.iter().any(|name| name == step.name)))?;
     }
@@ -87,7 +87,7 @@ struct Run<'a> {
     keep_going: bool,
     begin: Duration,
     stamps: Stamps,
-    contents: Contents,
+    contents: FileHashes,
     summary: Vec<String>,
     passed: u32,
     failed: u32,
@@ -95,14 +95,14 @@ struct Run<'a> {
 
 impl Run<'_> {
     /// Returns true if a step has failed and `--keep-going` is not set.
-    fn is_over(&self) -> bool {
+    fn should_stop(&self) -> bool {
         0 < self.failed && !self.keep_going
     }
 
     /// Runs `steps` in order.
     fn all<'s>(&mut self, steps: impl Iterator<Item = &'s Step>) -> anyhow::Result<()> {
         for step in steps {
-            if self.is_over() {
+            if self.should_stop() {
                 break;
             }
             self.step(step)?;
@@ -111,33 +111,41 @@ impl Run<'_> {
     }
 
     /// Runs the long steps that are due and fit within `limit`.
-    fn long_proofs(&mut self, limit: Duration) -> anyhow::Result<()> {
-        let proofs: Vec<&Step> = STEPS.iter().filter(|step| step.sources().is_some()).collect();
+    fn long_steps(&mut self, limit: Duration) -> anyhow::Result<()> {
+        let candidates: Vec<&Step> = STEPS.iter().filter(|step| step.sources().is_some()).collect();
         let mut turn_taken = false;
-        for place in choice::queue(proofs.len(), seed(self.root)) {
-            if self.is_over() {
+        for index in selection::queue(candidates.len(), seed(self.root)) {
+            if self.should_stop() {
                 break;
             }
-            let proof = proofs[place];
-            let hash = self.hash(proof)?.unwrap_or_default();
-            let memory = self.stamps.of(proof.name, hash)?;
-            let left = limit.saturating_sub(now() - self.begin);
+            let candidate = candidates[index];
+            let hash = self.hash(candidate)?.unwrap_or_default();
+            let status = self.stamps.status(candidate.name, hash)?;
+            let remaining = limit.saturating_sub(now() - self.begin);
             // The step itself must still fit after building RocksDB. Allow at least a minute,
             // because even a cached build takes some time.
-            let spare = left.saturating_sub(Duration::from_mins(proof.minutes));
+            let spare = remaining.saturating_sub(Duration::from_mins(candidate.minutes));
             let spare = spare.max(Duration::from_mins(1));
-            match choice::runs(memory, proof.minutes, left.as_secs() / 60, turn_taken) {
+            match selection::should_run(
+                status,
+                candidate.minutes,
+                remaining.as_secs() / 60,
+                turn_taken,
+            ) {
                 // If the build fails instead of timing out, run the step so that it reports the
                 // error.
                 Ok(())
-                    if proof.needs_rocksdb()
+                    if candidate.needs_rocksdb()
                         && matches!(programs::compile_rocksdb(self.root, spare), Ok(false)) =>
                 {
-                    let why = "the RocksDB build did not finish in time; the next run resumes it";
-                    self.summary.push(format!("SKIPPED  {:18} {why}", proof.name));
+                    let reason =
+                        "the RocksDB build did not finish in time; the next run resumes it";
+                    self.summary.push(format!("SKIPPED  {:18} {reason}", candidate.name));
                 }
-                Ok(()) => turn_taken |= self.step(proof)?,
-                Err(why) => self.summary.push(format!("omitted  {:18} {why}", proof.name)),
+                Ok(()) => turn_taken |= self.step(candidate)?,
+                Err(reason) => {
+                    self.summary.push(format!("omitted  {:18} {reason}", candidate.name))
+                }
             }
         }
         Ok(())
@@ -150,8 +158,8 @@ impl Run<'_> {
 
     /// Runs a step and records its result. Returns true if it passed without skipping anything.
     fn step(&mut self, step: &Step) -> anyhow::Result<bool> {
-        let Step { name, what, .. } = step;
-        println!("\n=== {name}: {what}");
+        let Step { name, description, .. } = step;
+        println!("\n=== {name}: {description}");
         let begin = now();
         let result = (step.run)(self.root).and_then(|executed| {
             if executed.count == 0 && executed.skipped.is_none() {
@@ -165,11 +173,11 @@ impl Run<'_> {
                 println!("=== {name}: executed {executed} in {seconds:.1} s");
                 self.passed += 1;
                 self.summary.push(format!("ok       {name:18} {seconds:8.1} s  {executed}"));
-                let is_whole = executed.skipped.is_none();
-                if is_whole && let Some(hash) = self.hash(step)? {
+                let is_complete = executed.skipped.is_none();
+                if is_complete && let Some(hash) = self.hash(step)? {
                     self.stamps.passed(name, hash)?;
                 }
-                Ok(is_whole)
+                Ok(is_complete)
             }
             Err(error) => {
                 println!("=== {name}: FAILED after {seconds:.1} s: {error:#}");

@@ -30,8 +30,8 @@ use serde::Deserialize;
 
 use crate::{
     cluster::Cluster,
-    programs::{self, BUILD_LIMIT, Engine},
-    run::{Executed, cache, capture, cargo, limited, side_by_side, stream, tests_passed},
+    programs::{self, BUILD_TIMEOUT, Engine},
+    run::{Executed, cache, capture, cargo, in_parallel, stream, tests_passed, with_timeout},
 };
 
 const SURREALDB: (&str, &str) = ("surrealdb-tikv-client", "0.5.0");
@@ -68,18 +68,18 @@ const SCRIPTS: [(&str, &str, &[&str]); 4] = [
 /// The script and package of the Python client that supports TLS.
 const WITH_TLS: (&str, &str) = (SCRIPTS[2].0, SCRIPTS[2].1);
 
-const RUN_LIMIT: Duration = Duration::from_secs(8 * 60);
+const RUN_TIMEOUT: Duration = Duration::from_secs(8 * 60);
 
 /// Runs the Rust and Python client tests against the default release build.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::product(root, Engine::Default)?;
+    let binary = programs::build_tinykv(root, Engine::Default)?;
     let cache = cache("clients")?;
     let surrealdb = surrealdb(&binary, &cache)?;
     let python = python(root, &binary, &cache)?;
-    let program = own_program(root, &cache)?;
+    let program = surrealdb_program(root, &cache)?;
     let command = |script: &str, package| -> anyhow::Result<[OsString; 2]> {
         let script = root.join("tests/clients").join(script);
-        Ok([environment(&cache, package)?.into(), script.into()])
+        Ok([venv(&cache, package)?.into(), script.into()])
     };
     let (script, package) = WITH_TLS;
     let encrypted = encrypted(root, &binary, &program, 0)?
@@ -89,11 +89,12 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
         programs.push((script, command(script, package)?.into()));
     }
     let losses =
-        side_by_side(&programs, |program| run_script(root, "schedulers.py", &binary, program))?;
+        in_parallel(&programs, |program| run_script(root, "schedulers.py", &binary, program))?;
     Ok(Executed::new(
         surrealdb + python + encrypted + losses,
         format!(
-            "tests: {surrealdb} from {}, {python} checks in Python, {encrypted} with TLS, {losses} while schedulers are killed",
+            "tests: {surrealdb} from {}, {python} checks in Python, {encrypted} with TLS, \
+             {losses} while schedulers are killed",
             SURREALDB.0
         ),
     ))
@@ -109,29 +110,30 @@ pub(crate) fn run_script(
 ) -> anyhow::Result<u64> {
     // The same script may run concurrently for several clients, so number the directories.
     static RUNS: AtomicU32 = AtomicU32::new(0);
-    let folder = format!("{name}-{}", RUNS.fetch_add(1, Ordering::Relaxed));
-    let scratch = cache("clients")?.join("scratch").join(folder);
+    let dir = format!("{name}-{}", RUNS.fetch_add(1, Ordering::Relaxed));
+    let scratch = cache("clients")?.join("scratch").join(dir);
     let _ = fs::remove_dir_all(&scratch);
-    let mut command = limited(RUN_LIMIT, interpreter()?);
+    let mut command = with_timeout(RUN_TIMEOUT, interpreter()?);
     command.env("PYTHONDONTWRITEBYTECODE", "1").arg(root.join("tests/clients").join(name));
     let output = stream(command.arg(binary).arg(&scratch).args(arguments))
         .with_context(|| format!("logs and data are kept in {}", scratch.display()))?;
-    let passed = checks_passed(&output).context("the script did not report the number of passed checks")?;
+    let passed =
+        checks_passed(&output).context("the script did not report the number of passed checks")?;
     fs::remove_dir_all(&scratch)?;
     Ok(passed)
 }
 
 /// Runs JuiceFS on three stores while they are killed and restarted.
 pub(crate) fn juicefs(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::product(root, Engine::Default)?;
-    let program = environment(&cache("clients")?, JUICEFS)?.with_file_name("juicefs");
+    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let program = venv(&cache("clients")?, JUICEFS)?.with_file_name("juicefs");
     Ok(Executed::new(run_script(root, "juicefs.py", &binary, &[program])?, "checks with JuiceFS"))
 }
 
 /// Tests backup and restore against a mock S3 server.
 pub(crate) fn s3(root: &Path) -> anyhow::Result<Executed> {
-    let binary = programs::product(root, Engine::Default)?;
-    let server = environment(&cache("clients")?, MOTO)?.with_file_name("moto_server");
+    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let server = venv(&cache("clients")?, MOTO)?.with_file_name("moto_server");
     Ok(Executed::new(run_script(root, "s3.py", &binary, &[server])?, "S3 backup checks"))
 }
 
@@ -139,10 +141,10 @@ pub(crate) fn s3(root: &Path) -> anyhow::Result<Executed> {
 /// regions.
 fn surrealdb(binary: &Path, cache: &Path) -> anyhow::Result<u64> {
     let suite = Suite { source: crate_source(cache, SURREALDB.0, SURREALDB.1)?, binary, cache };
-    stream(suite.command(BUILD_LIMIT).arg("--no-run"))?;
+    stream(suite.command(BUILD_TIMEOUT).arg("--no-run"))?;
     let runs: [(_, fn(_) -> _); 2] =
         [("one store", Suite::on_one_store), ("many regions", Suite::on_many_regions)];
-    side_by_side(&runs, |run| {
+    in_parallel(&runs, |run| {
         let passed = run(&suite)?;
         ensure!(passed == SURREALDB_TESTS, "only {passed} of {SURREALDB_TESTS} tests ran");
         Ok(passed)
@@ -188,31 +190,34 @@ impl Suite<'_> {
     /// first fetches the region count from the scheduler's HTTP API. That count must be at least
     /// `regions_min`.
     fn run(&self, cluster: &Cluster, filter: &str, regions_min: u64) -> anyhow::Result<u64> {
-        let mut command = self.command(RUN_LIMIT);
+        let mut command = self.command(RUN_TIMEOUT);
         command.env("PD_ADDRS", &cluster.scheduler);
         if 0 < regions_min {
             command.env("MULTI_REGION", "1");
         }
         // Every test wipes the cluster, so the tests must run serially.
         command.args(["--", "--test-threads=1", "--nocapture", filter]);
-        let output = stream(&mut command)
-            .inspect_err(|_| println!("cluster log:\n{}", cluster.log()))?;
+        let output =
+            stream(&mut command).inspect_err(|_| println!("cluster log:\n{}", cluster.log()))?;
         let fewest = fewest_regions(&output).context("no test printed its region count")?;
-        ensure!(regions_min <= fewest, "a test saw only {fewest} regions, expected at least {regions_min}");
+        ensure!(
+            regions_min <= fewest,
+            "a test saw only {fewest} regions, expected at least {regions_min}"
+        );
         tests_passed(&output)
     }
 }
 
 /// Returns the command that runs `tests/clients/surrealdb.rs`. The file is added to the client
 /// crate as a test target, so that it reuses the compiled dependencies.
-fn own_program(root: &Path, cache: &Path) -> anyhow::Result<Vec<OsString>> {
+fn surrealdb_program(root: &Path, cache: &Path) -> anyhow::Result<Vec<OsString>> {
     let source = crate_source(cache, SURREALDB.0, SURREALDB.1)?;
     fs::copy(root.join("tests/clients/surrealdb.rs"), source.join("tests/ours.rs"))?;
     let (manifest, target) = (source.join("Cargo.toml"), cache.join("target"));
-    let (theirs, ours) =
+    let (original, test_target) =
         (fs::read_to_string(&manifest)?, "\n[[test]]\nname = \"ours\"\nharness = false\n");
-    if !theirs.ends_with(ours) {
-        fs::write(&manifest, theirs + ours)?;
+    if !original.ends_with(test_target) {
+        fs::write(&manifest, original + test_target)?;
     }
     let command = "cargo test --quiet --locked --test ours --features integration-tests \
                    --config profile.dev.debug=0 --manifest-path";
@@ -247,7 +252,8 @@ fn crate_source(cache: &Path, name: &str, version: &str) -> anyhow::Result<PathB
          [dependencies]\n{name} = \"={version}\"\n\n[workspace]\n"
     );
     fs::write(fetch.join("Cargo.toml"), manifest)?;
-    let metadata = capture(cargo(&fetch, BUILD_LIMIT).args(["metadata", "--format-version", "1"]))?;
+    let metadata =
+        capture(cargo(&fetch, BUILD_TIMEOUT).args(["metadata", "--format-version", "1"]))?;
     #[derive(Deserialize)]
     struct Package {
         name: String,
@@ -263,7 +269,8 @@ fn crate_source(cache: &Path, name: &str, version: &str) -> anyhow::Result<PathB
         .into_iter()
         .find(|package| package.name == name)
         .context("the fetched crate is missing from cargo metadata")?;
-    let original = package.manifest_path.parent().context("the manifest path has no parent directory")?;
+    let original =
+        package.manifest_path.parent().context("the manifest path has no parent directory")?;
     let _ = fs::remove_dir_all(&source);
     copy_dir(original, &source)?;
     // Build with this project's toolchain, because the crate's pinned one may not be installed.
@@ -290,13 +297,13 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) -> anyhow::Result<()> {
 fn python(root: &Path, binary: &Path, cache: &Path) -> anyhow::Result<u64> {
     let mut checks = 0;
     for (script, package, settings) in SCRIPTS {
-        let python = environment(cache, package)?;
+        let python = venv(cache, package)?;
         let cluster = Cluster::start(binary, &cache.join("data"), settings)?;
-        let mut command = limited(RUN_LIMIT, &python);
+        let mut command = with_timeout(RUN_TIMEOUT, &python);
         command.env("PYTHONDONTWRITEBYTECODE", "1");
         command.arg(root.join("tests/clients").join(script)).arg(&cluster.scheduler);
-        let output = stream(&mut command)
-            .inspect_err(|_| println!("cluster log:\n{}", cluster.log()))?;
+        let output =
+            stream(&mut command).inspect_err(|_| println!("cluster log:\n{}", cluster.log()))?;
         let passed = checks_passed(&output)
             .with_context(|| format!("{script} did not report the number of passed checks"))?;
         ensure!(0 < passed, "{script} ran no checks");
@@ -314,8 +321,9 @@ pub(crate) fn encrypted(
     transfers: u64,
 ) -> anyhow::Result<u64> {
     let transfers = OsString::from(transfers.to_string());
-    let words: Vec<&OsStr> = once(&*transfers).chain(program.iter().map(AsRef::as_ref)).collect();
-    run_script(root, "encrypted.py", binary, &words)
+    let arguments: Vec<&OsStr> =
+        once(&*transfers).chain(program.iter().map(AsRef::as_ref)).collect();
+    run_script(root, "encrypted.py", binary, &arguments)
 }
 
 /// Parses the count from a script's last output line, `N checks passed`.
@@ -325,19 +333,19 @@ pub(crate) fn checks_passed(output: &str) -> Option<u64> {
 
 /// Creates or reuses a virtual environment with `packages`, and returns its interpreter. `packages`
 /// is a space-separated list of `name==version`.
-fn environment(cache: &Path, packages: &str) -> anyhow::Result<PathBuf> {
-    let folder = cache.join(packages.replace("==", "-").replace(' ', "+"));
-    let python = folder.join("bin/python");
-    let complete = folder.join(".complete");
-    if complete.exists() && capture(limited(RUN_LIMIT, &python).arg("--version")).is_ok() {
+fn venv(cache: &Path, packages: &str) -> anyhow::Result<PathBuf> {
+    let dir = cache.join(packages.replace("==", "-").replace(' ', "+"));
+    let python = dir.join("bin/python");
+    let complete = dir.join(".complete");
+    if complete.exists() && capture(with_timeout(RUN_TIMEOUT, &python).arg("--version")).is_ok() {
         return Ok(python);
     }
-    let _ = fs::remove_dir_all(&folder);
+    let _ = fs::remove_dir_all(&dir);
     let interpreter = interpreter()?;
-    stream(limited(RUN_LIMIT, &interpreter).args(["-m", "venv"]).arg(&folder))?;
+    stream(with_timeout(RUN_TIMEOUT, &interpreter).args(["-m", "venv"]).arg(&dir))?;
     let arguments =
         ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--only-binary=:all:"];
-    stream(limited(BUILD_LIMIT, &python).args(arguments).args(packages.split(' ')))?;
+    stream(with_timeout(BUILD_TIMEOUT, &python).args(arguments).args(packages.split(' ')))?;
     fs::write(complete, "")?;
     Ok(python)
 }
@@ -346,7 +354,7 @@ fn environment(cache: &Path, packages: &str) -> anyhow::Result<PathBuf> {
 pub(crate) fn interpreter() -> anyhow::Result<PathBuf> {
     for name in ["python3.11", "python3"] {
         let version = capture(
-            limited(RUN_LIMIT, name)
+            with_timeout(RUN_TIMEOUT, name)
                 .args(["-c", "import sys, venv, ensurepip; print(sys.version)"]),
         );
         if version.is_ok_and(|version| version.starts_with("3.11.")) {
@@ -361,14 +369,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fewest_regions_count() {
+    fn parses_lowest_region_count() {
         let output = "test a ... init finish with 69 regions\nok\ninit finish with 41 regions\n";
         assert_eq!(fewest_regions(output), Some(41));
         assert_eq!(fewest_regions("test a ... ok\n"), None);
     }
 
     #[test]
-    fn a_script_says_what_it_checked_in_its_last_line() {
+    fn parses_check_count_from_last_line() {
         assert_eq!(checks_passed("ok put\nok get\n2 checks passed\n"), Some(2));
         assert_eq!(checks_passed("2 checks passed\nTraceback\n"), None);
         assert_eq!(checks_passed(""), None);

@@ -17,7 +17,7 @@ use crate::run::now;
 #[derive(Debug)]
 pub(crate) struct Cluster {
     child: Child,
-    folder: PathBuf,
+    dir: PathBuf,
     /// The scheduler address that clients connect to.
     pub scheduler: String,
 }
@@ -28,16 +28,16 @@ struct Ready {
 }
 
 /// How long the cluster may take to become ready.
-const READY_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 const READY_FILE: &str = "ready.json";
 const LOG_FILE: &str = "tinykv.log";
 
-fn spawn(binary: &Path, folder: &Path, settings: &[&str]) -> anyhow::Result<Child> {
-    let output = fs::File::options().create(true).append(true).open(folder.join(LOG_FILE))?;
+fn spawn(binary: &Path, dir: &Path, settings: &[&str]) -> anyhow::Result<Child> {
+    let output = fs::File::options().create(true).append(true).open(dir.join(LOG_FILE))?;
     let mut command = Command::new(binary);
-    command.arg("dev").arg("--data").arg(folder.join("data"));
-    command.arg("--ready-file").arg(folder.join(READY_FILE));
+    command.arg("dev").arg("--data").arg(dir.join("data"));
+    command.arg("--ready-file").arg(dir.join(READY_FILE));
     command.args(["--scheduler-addr", "127.0.0.1:0"]);
     let ports = ["server.addr=127.0.0.1:0", "server.status-addr=127.0.0.1:0"];
     for setting in ports.iter().chain(settings) {
@@ -49,15 +49,11 @@ fn spawn(binary: &Path, folder: &Path, settings: &[&str]) -> anyhow::Result<Chil
 
 impl Cluster {
     /// Starts a cluster on ephemeral ports. Its data goes in `dir`, which is emptied first.
-    pub(crate) fn start(
-        binary: &Path,
-        folder: &Path,
-        settings: &[&str],
-    ) -> anyhow::Result<Cluster> {
-        let _ = fs::remove_dir_all(folder);
-        fs::create_dir_all(folder)?;
-        let child = spawn(binary, folder, settings)?;
-        let mut cluster = Cluster { child, folder: folder.into(), scheduler: String::new() };
+    pub(crate) fn start(binary: &Path, dir: &Path, settings: &[&str]) -> anyhow::Result<Cluster> {
+        let _ = fs::remove_dir_all(dir);
+        fs::create_dir_all(dir)?;
+        let child = spawn(binary, dir, settings)?;
+        let mut cluster = Cluster { child, dir: dir.into(), scheduler: String::new() };
         cluster.ready()?;
         Ok(cluster)
     }
@@ -66,8 +62,8 @@ impl Cluster {
     pub(crate) fn restart(&mut self, binary: &Path, settings: &[&str]) -> anyhow::Result<()> {
         self.child.kill()?;
         self.child.wait()?;
-        fs::remove_file(self.folder.join(READY_FILE))?;
-        self.child = spawn(binary, &self.folder, settings)?;
+        fs::remove_file(self.dir.join(READY_FILE))?;
+        self.child = spawn(binary, &self.dir, settings)?;
         self.ready()
     }
 
@@ -82,7 +78,7 @@ impl Cluster {
     fn ready(&mut self) -> anyhow::Result<()> {
         let begin = now();
         loop {
-            if let Ok(text) = fs::read(self.folder.join(READY_FILE))
+            if let Ok(text) = fs::read(self.dir.join(READY_FILE))
                 && let Ok(ready) = serde_json::from_slice::<Ready>(&text)
             {
                 self.scheduler = ready.scheduler;
@@ -91,8 +87,8 @@ impl Cluster {
             if let Some(status) = self.child.try_wait()? {
                 bail!("tinykv dev exited before it was ready: {status}\n{}", self.log());
             }
-            if now() - begin > READY_WITHIN {
-                bail!("tinykv dev was not ready within {READY_WITHIN:?}");
+            if now() - begin > START_TIMEOUT {
+                bail!("tinykv dev was not ready within {START_TIMEOUT:?}");
             }
             #[expect(clippy::disallowed_methods, reason = "the ready file has to be polled")]
             std::thread::sleep(Duration::from_millis(5));
@@ -101,7 +97,7 @@ impl Cluster {
 
     /// Returns the cluster's log output so far.
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(self.folder.join(LOG_FILE)).unwrap_or_default()
+        fs::read_to_string(self.dir.join(LOG_FILE)).unwrap_or_default()
     }
 }
 
@@ -110,6 +106,6 @@ impl Drop for Cluster {
         // Ignore errors, because the process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = fs::remove_dir_all(&self.dir);
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
     programs::{self, Engine, Harness},
-    run::{Executed, limited, stream},
+    run::{Executed, stream, with_timeout},
     sources::seed,
 };
 
@@ -33,7 +33,7 @@ impl Scenario {
 }
 
 /// The time allowed per round on a slow machine, including the run's setup and teardown.
-const ROUND_LIMIT: Duration = Duration::from_secs(60);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The fields that xtask reads from the report of a one-store run.
 #[derive(Debug, Deserialize)]
@@ -59,12 +59,12 @@ pub(crate) fn store(
     if engine == Engine::RocksDb {
         arguments.push("--engine=rocksdb".to_owned());
     }
-    let limit = ROUND_LIMIT * rounds.max(5);
+    let limit = ROUND_TIMEOUT * rounds.max(5);
     let report: StoreReport = chaos(root, engine, harness, &name, &arguments, limit)?;
-    let what =
+    let description =
         format!("rounds, {} writes acknowledged, {} lost", report.acknowledged_writes, report.lost);
     let skipped = report.skipped.into_iter().next();
-    Ok(Executed { skipped, ..Executed::new(report.rounds_executed, what) })
+    Ok(Executed { skipped, ..Executed::new(report.rounds_executed, description) })
 }
 
 /// The fields that xtask reads from the report of a cluster run.
@@ -86,7 +86,7 @@ struct ClusterReport {
 /// Runs every nemesis against a cluster, with `kills` store kills and a proportional number of
 /// other faults. Fails if a supported nemesis was never executed.
 pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Result<Executed> {
-    let limit = ROUND_LIMIT * u32::try_from(kills)?.max(15);
+    let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);
     let arguments = [format!("--kills={kills}")];
     let report: ClusterReport =
         chaos(root, Engine::Default, harness, "cluster", &arguments, limit)?;
@@ -100,12 +100,14 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
     ensure!(kills <= report.kills, "only {} of {kills} kills were executed", report.kills);
     ensure!(missing.is_empty(), "these nemeses were never executed: {missing:?}");
     // Nemeses that need root may be skipped. The rest of the run is still valid.
-    for why in &report.skipped {
-        println!("SKIPPED: {why}");
+    for reason in &report.skipped {
+        println!("SKIPPED: {reason}");
     }
     let others = report.nemeses.values().sum::<u64>() - report.kills;
-    let what = format!(
-        "kills, {others} other faults, {} nemeses skipped, {} writes acknowledged, {} lost, linearizable: {}, {} transactions committed, {} lost, {} anomalies, unavailable p50 {} ms, p99 {} ms",
+    let description = format!(
+        "kills, {others} other faults, {} nemeses skipped, {} writes acknowledged, {} lost, \
+         linearizable: {}, {} transactions committed, {} lost, {} anomalies, unavailable p50 {} \
+         ms, p99 {} ms",
         report.skipped.len(),
         report.acknowledged_writes,
         report.lost,
@@ -116,12 +118,12 @@ pub(crate) fn cluster(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
         report.unavailable_p50_ms,
         report.unavailable_p99_ms
     );
-    Ok(Executed::new(report.kills, what))
+    Ok(Executed::new(report.kills, description))
 }
 
 /// The fields that xtask reads from the report of a scheduler failover run.
 #[derive(Debug, Deserialize)]
-struct LossesReport {
+struct SchedulerReport {
     losses: u64,
     pause_p50_ms: u64,
     pause_p99_ms: u64,
@@ -141,44 +143,50 @@ pub(crate) fn schedulers(
     root: &Path,
     harness: Harness,
     losses: u64,
-    every: Duration,
+    interval: Duration,
 ) -> anyhow::Result<Executed> {
-    let limit = (ROUND_LIMIT + every) * u32::try_from(losses)?.max(10);
-    let arguments = [format!("--losses={losses}"), format!("--every={}", every.as_secs())];
-    let report: LossesReport =
+    let limit = (ROUND_TIMEOUT + interval) * u32::try_from(losses)?.max(10);
+    let arguments = [format!("--losses={losses}"), format!("--every={}", interval.as_secs())];
+    let report: SchedulerReport =
         chaos(root, Engine::Default, harness, "schedulers", &arguments, limit)?;
-    ensure!(losses <= report.losses, "only {} of {losses} scheduler leader faults were executed", report.losses);
+    ensure!(
+        losses <= report.losses,
+        "only {} of {losses} scheduler leader faults were executed",
+        report.losses
+    );
     let changes = ["replace-schedulers", "drain-store"];
     let is_missing = |name: &&str| report.nemeses.get(*name).is_none_or(|count| *count == 0);
     let missing: Vec<_> = changes.into_iter().filter(is_missing).collect();
     ensure!(missing.is_empty(), "these nemeses were never executed: {missing:?}");
     let pause = format!("p50 {} ms, p99 {} ms", report.pause_p50_ms, report.pause_p99_ms);
     ensure!(
-        harness == Harness::Tested || report.pause_p99_ms < PAUSE_P99_MAX_MS,
+        harness == Harness::Debug || report.pause_p99_ms < PAUSE_P99_MAX_MS,
         "the TSO was unavailable for too long: {pause}"
     );
-    let what = format!(
-        "scheduler leader faults, all scheduler members replaced, a store decommissioned, {} timestamps and {} ids checked for uniqueness, {} client errors, TSO unavailable {pause}",
+    let description = format!(
+        "scheduler leader faults, all scheduler members replaced, a store decommissioned, {} \
+         timestamps and {} ids checked for uniqueness, {} client errors, TSO unavailable {pause}",
         report.timestamps, report.ids, report.client_errors
     );
-    Ok(Executed::new(report.losses, what))
+    Ok(Executed::new(report.losses, description))
 }
 
 /// Starts a cluster on the first release, then upgrades, downgrades and upgrades it again under
 /// load. A run with `kills` store kills follows.
 pub(crate) fn upgrade(root: &Path, harness: Harness, kills: u64) -> anyhow::Result<Executed> {
     let Some(older) = programs::first_release(root)? else {
-        let why = "the first release is not in this clone's git history";
-        return Ok(Executed { skipped: Some(why.to_owned()), ..Executed::new(0, "upgrades") });
+        let reason = "the first release is not in this clone's git history";
+        return Ok(Executed { skipped: Some(reason.to_owned()), ..Executed::new(0, "upgrades") });
     };
-    let limit = ROUND_LIMIT * u32::try_from(kills)?.max(15);
+    let limit = ROUND_TIMEOUT * u32::try_from(kills)?.max(15);
     let arguments = [format!("--kills={kills}"), format!("--older={}", older.display())];
     let report: ClusterReport =
         chaos(root, Engine::Default, harness, "upgrade", &arguments, limit)?;
     let count = |name: &str| report.nemeses.get(name).copied().unwrap_or_default();
     ensure!(0 < count("raise-level"), "the feature level was not raised");
-    let what = format!(
-        "rolling upgrades and downgrades, {} kills, {} writes acknowledged, {} lost, linearizable: {}, {} transactions committed, {} lost, {} anomalies",
+    let description = format!(
+        "rolling upgrades and downgrades, {} kills, {} writes acknowledged, {} lost, \
+         linearizable: {}, {} transactions committed, {} lost, {} anomalies",
         report.kills,
         report.acknowledged_writes,
         report.lost,
@@ -187,7 +195,7 @@ pub(crate) fn upgrade(root: &Path, harness: Harness, kills: u64) -> anyhow::Resu
         report.lost_commits,
         report.anomalies,
     );
-    Ok(Executed::new(count("upgrade") + count("downgrade"), what))
+    Ok(Executed::new(count("upgrade") + count("downgrade"), description))
 }
 
 /// Runs the `chaos` binary against a release build of tinykv, and returns its JSON report.
@@ -199,10 +207,10 @@ fn chaos<R: DeserializeOwned>(
     arguments: &[String],
     limit: Duration,
 ) -> anyhow::Result<R> {
-    let binary = programs::product(root, engine)?;
+    let binary = programs::build_tinykv(root, engine)?;
     let harness = programs::harness(root, harness)?.join("chaos");
     let report_file = programs::target_dir(root)?.join("xtask").join(format!("chaos-{name}.json"));
-    let mut command = limited(limit, harness);
+    let mut command = with_timeout(limit, harness);
     command.args(arguments).arg("--seed").arg(seed(root).to_string());
     command.arg("--binary").arg(binary).arg("--report-file").arg(&report_file);
     // Remove the previous report, so that it cannot be mistaken for the result of this run.

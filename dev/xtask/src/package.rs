@@ -4,9 +4,9 @@
 //! `packaging/root/` mirrors their installed paths. The packages are reproducible for a given
 //! binary and commit.
 
-mod needs;
+mod deps;
 mod optimised;
-pub(crate) mod trial;
+pub(crate) mod smoke_test;
 
 use std::{
     fs,
@@ -18,11 +18,11 @@ use std::{
 use anyhow::Context;
 use clap::Args;
 
-use self::needs::Needs;
+use self::deps::SystemDeps;
 use crate::{
     clients::{copy_dir, interpreter},
-    programs::{Engine, product, target_dir},
-    run::{capture, limited},
+    programs::{Engine, build_tinykv, target_dir},
+    run::{capture, with_timeout},
 };
 
 /// Arguments of `cargo xtask package`.
@@ -46,15 +46,15 @@ pub(crate) struct PackageArgs {
 }
 
 /// The timeout for each packaging tool.
-const LIMIT: Duration = Duration::from_secs(5 * 60);
+const TOOL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Builds the binary if needed, creates the packages, and prints their paths.
 pub(crate) fn run(root: &Path, args: &PackageArgs) -> anyhow::Result<()> {
     let binary = match &args.binaries {
-        Some(folder) => folder.join("tinykv"),
+        Some(dir) => dir.join("tinykv"),
         None if args.pgo => optimised::portable_with_pgo(root)?,
         None if args.portable => optimised::portable(root)?,
-        None => product(root, Engine::Default)?,
+        None => build_tinykv(root, Engine::Default)?,
     };
     let out = match &args.out {
         Some(out) => out.clone(),
@@ -77,13 +77,16 @@ pub(crate) struct Packages {
 
 /// Builds the packages for `binary` in the directory `out`.
 pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Packages> {
-    let version = capture(limited(LIMIT, binary).args(["version", "--output", "plain"]))
-        .with_context(|| format!("cannot run {} to get the tinykv version", binary.display()))?;
-    let product = Product {
+    let version =
+        capture(with_timeout(TOOL_TIMEOUT, binary).args(["version", "--output", "plain"]))
+            .with_context(|| {
+                format!("cannot run {} to get the tinykv version", binary.display())
+            })?;
+    let release = Release {
         root,
         binary,
         version: version.trim(),
-        needs: Needs::of(binary)?,
+        deps: SystemDeps::of(binary)?,
         date: commit_date(root),
     };
     fs::create_dir_all(out)?;
@@ -91,11 +94,11 @@ pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Pac
     let out = &out.canonicalize()?;
     let files = out.join("files");
     let _ = fs::remove_dir_all(&files);
-    product.install(&files)?;
+    release.install(&files)?;
     let packages = Packages {
-        archive: product.archive(&files, out)?,
-        deb: product.deb(&files, out)?,
-        wheel: product.wheel(out)?,
+        archive: release.archive(&files, out)?,
+        deb: release.deb(&files, out)?,
+        wheel: release.wheel(out)?,
     };
     fs::remove_dir_all(files)?;
     Ok(packages)
@@ -103,7 +106,7 @@ pub(crate) fn pack(root: &Path, binary: &Path, out: &Path) -> anyhow::Result<Pac
 
 /// Returns the last commit's time in Unix seconds, which is used as the mtime of packaged files.
 fn commit_date(root: &Path) -> String {
-    let mut command = limited(LIMIT, "git");
+    let mut command = with_timeout(TOOL_TIMEOUT, "git");
     let date = capture(command.current_dir(root).args(["log", "-1", "--format=%ct"]));
     // Fall back to the epoch for a source tree without git history.
     date.map_or_else(|_| "0".to_owned(), |date| date.trim().to_owned())
@@ -111,37 +114,40 @@ fn commit_date(root: &Path) -> String {
 
 /// Writes the tree `files` to the tarball `path`, which unpacks at `/`.
 ///
-/// The tarball has no entries for directories. They would change the modes of `/usr` and `/etc`, and replace symlinked directories.
+/// The tarball has no entries for directories. They would change the modes of `/usr` and `/etc`,
+/// and replace symlinked directories.
 fn archive(files: &Path, path: &Path, date: &str) -> anyhow::Result<()> {
-    let found = capture(limited(LIMIT, "find").current_dir(files).args([".", "!", "-type", "d"]))?;
+    let found = capture(
+        with_timeout(TOOL_TIMEOUT, "find").current_dir(files).args([".", "!", "-type", "d"]),
+    )?;
     let mut names: Vec<&str> = found.lines().collect();
     names.sort_unstable();
-    let mut tar = limited(LIMIT, "tar");
+    let mut tar = with_timeout(TOOL_TIMEOUT, "tar");
     tar.args(["--owner=0", "--group=0", "--numeric-owner", "--mode=go-w", "--gzip"]);
     tar.arg(format!("--mtime=@{date}")).arg("--create").arg("--file").arg(path);
     capture(tar.arg("--directory").arg(files).args(names)).map(drop)
 }
 
-struct Product<'a> {
+struct Release<'a> {
     root: &'a Path,
     binary: &'a Path,
     version: &'a str,
-    needs: Needs,
+    deps: SystemDeps,
     date: String,
 }
 
-impl Product<'_> {
+impl Release<'_> {
     /// Stages all files under `files` in their installed layout.
     fn install(&self, files: &Path) -> anyhow::Result<()> {
         copy_dir(&self.root.join("packaging/root"), files)?;
         // Restrict access, because this file may hold object store credentials.
         let secret = fs::Permissions::from_mode(0o600);
         fs::set_permissions(files.join("etc/tinykv/backup.conf"), secret)?;
-        let folder = |path: &str| {
-            let folder = files.join(path);
-            fs::create_dir_all(&folder).map(|()| folder)
+        let dir = |path: &str| {
+            let dir = files.join(path);
+            fs::create_dir_all(&dir).map(|()| dir)
         };
-        let programs = folder("usr/bin")?;
+        let programs = dir("usr/bin")?;
         let program = programs.join("tinykv");
         fs::copy(self.binary, &program)?;
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
@@ -149,20 +155,21 @@ impl Product<'_> {
             symlink("tinykv", programs.join(name))?;
         }
 
-        let tinykv = |arguments: &[&str]| capture(limited(LIMIT, &program).args(arguments));
+        let tinykv =
+            |arguments: &[&str]| capture(with_timeout(TOOL_TIMEOUT, &program).args(arguments));
         for (shell, path, name) in [
             ("bash", "usr/share/bash-completion/completions", "tinykv"),
             ("fish", "usr/share/fish/vendor_completions.d", "tinykv.fish"),
             ("zsh", "usr/share/zsh/vendor-completions", "_tinykv"),
         ] {
-            fs::write(folder(path)?.join(name), tinykv(&["completions", shell])?)?;
+            fs::write(dir(path)?.join(name), tinykv(&["completions", shell])?)?;
         }
-        let pages = folder("usr/share/man/man1")?;
-        capture(limited(LIMIT, &program).arg("man").arg(&pages))?;
-        let mut gzip = limited(LIMIT, "gzip");
+        let pages = dir("usr/share/man/man1")?;
+        capture(with_timeout(TOOL_TIMEOUT, &program).arg("man").arg(&pages))?;
+        let mut gzip = with_timeout(TOOL_TIMEOUT, "gzip");
         capture(gzip.args(["-9", "--no-name", "--recursive"]).arg(pages))?;
 
-        let documents = folder("usr/share/doc/tinykv")?;
+        let documents = dir("usr/share/doc/tinykv")?;
         fs::write(documents.join("tinykv.toml"), tinykv(&["config", "sample"])?)?;
         fs::copy(self.root.join("LICENSE"), documents.join("copyright"))?;
         fs::copy(self.root.join("docs/alerts.yml"), documents.join("alerts.yml"))?;
@@ -185,28 +192,29 @@ impl Product<'_> {
             "aarch64" => "arm64",
             other => other,
         };
-        let size =
-            capture(limited(LIMIT, "du").args(["--summarize", "--apparent-size"]).arg(files))?;
+        let size = capture(
+            with_timeout(TOOL_TIMEOUT, "du").args(["--summarize", "--apparent-size"]).arg(files),
+        )?;
         let size = size.split_whitespace().next().context("du printed no size")?.to_owned();
         let control = fs::read_to_string(debian.join("control"))?
             .replace("@VERSION@", self.version)
             .replace("@ARCHITECTURE@", architecture)
-            .replace("@LIBRARIES@", &self.needs.debian())
+            .replace("@LIBRARIES@", &self.deps.debian())
             .replace("@SIZE@", &size);
         fs::write(debian.join("control"), control)?;
 
         let path = out.join(format!("tinykv_{}_{architecture}.deb", self.version));
-        let mut command = limited(LIMIT, "dpkg-deb");
+        let mut command = with_timeout(TOOL_TIMEOUT, "dpkg-deb");
         command.env("SOURCE_DATE_EPOCH", &self.date);
-        command.args(["--root-owner-group", self.needs.debian_compression(), "--build"]);
+        command.args(["--root-owner-group", self.deps.debian_compression(), "--build"]);
         capture(command.arg(files).arg(&path))?;
         Ok(path)
     }
 
     fn wheel(&self, out: &Path) -> anyhow::Result<PathBuf> {
-        let mut command = limited(LIMIT, interpreter()?);
+        let mut command = with_timeout(TOOL_TIMEOUT, interpreter()?);
         command.arg(self.root.join("packaging/python/wheel.py")).arg(self.binary);
-        command.args([self.version, &self.needs.python()]).arg(out);
+        command.args([self.version, &self.deps.python()]).arg(out);
         Ok(PathBuf::from(capture(&mut command)?.trim()))
     }
 }
@@ -225,22 +233,26 @@ mod tests {
     }
 
     #[test]
-    fn the_tarball_unpacks_at_the_root_and_leaves_its_directories_alone() {
+    fn tarball_unpacks_at_root_without_replacing_directories() {
         let dir = tempfile::tempdir().unwrap();
         let (tarball, root) = (dir.path().join("files.tar.gz"), dir.path().join("root"));
         fs::create_dir_all(root.join("elsewhere")).unwrap();
         symlink("elsewhere", root.join("usr")).unwrap();
         archive(&packaging().join("root"), &tarball, "0").unwrap();
-        capture(limited(LIMIT, "tar").arg("-xf").arg(tarball).arg("-C").arg(&root)).unwrap();
+        capture(with_timeout(TOOL_TIMEOUT, "tar").arg("-xf").arg(tarball).arg("-C").arg(&root))
+            .unwrap();
         assert!(root.join("etc/tinykv/tinykv.toml").is_file());
         assert!(root.join("elsewhere/lib/systemd/system/tinykv-store.service").is_file());
     }
 
     #[test]
-    fn the_nightly_backup_runs_every_night_and_cannot_block_the_next() {
+    fn nightly_backup_runs_daily_and_times_out_before_next() {
         let unit = "root/usr/lib/systemd/system/tinykv-backup";
         let time = setting(&format!("{unit}.timer"), "OnCalendar=*-*-* ");
-        assert!("04:00" <= time.as_str(), "the backup time {time} can be skipped by a daylight saving change");
+        assert!(
+            "04:00" <= time.as_str(),
+            "the backup time {time} can be skipped by a daylight saving change"
+        );
         let timeout = setting(&format!("{unit}.service"), "TimeoutStartSec=");
         assert!(timeout.strip_suffix('h').unwrap().parse::<u8>().unwrap() < 24);
         // A backup to S3 over HTTPS needs the system's CA certificates.

@@ -12,12 +12,12 @@ use std::{
 use anyhow::Context;
 
 use crate::{
-    run::{TookTooLong, cache, capture, cargo, limited, stream},
+    run::{TimedOut, cache, capture, cargo, stream, with_timeout},
     tidy::dependencies,
 };
 
 /// The build timeout. A cold build of RocksDB takes up to 45 minutes on two cores.
-pub(crate) const BUILD_LIMIT: Duration = Duration::from_secs(60 * 60);
+pub(crate) const BUILD_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 /// The storage engine to build and run tinykv with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,9 +42,9 @@ impl Engine {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Harness {
     /// The build from `cargo test`, with debug assertions.
-    Tested,
+    Debug,
     /// An optimised release build.
-    Fast,
+    Release,
 }
 
 /// Returns Cargo's target directory.
@@ -53,8 +53,8 @@ pub(crate) fn target_dir(root: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Builds `tinykv` in the release profile if it is out of date, and returns its path.
-pub(crate) fn product(root: &Path, engine: Engine) -> anyhow::Result<PathBuf> {
-    let mut command = cargo(root, BUILD_LIMIT);
+pub(crate) fn build_tinykv(root: &Path, engine: Engine) -> anyhow::Result<PathBuf> {
+    let mut command = cargo(root, BUILD_TIMEOUT);
     command.args(["build", "--release", "-p", "tinykv", "--bin", "tinykv"]);
     if engine == Engine::RocksDb {
         command.args(["--features", "rocksdb"]);
@@ -78,13 +78,13 @@ const FIRST_RELEASE: &str = "72e65b4a194e2708e65a65edc8dc3137bcd73124";
 /// Returns the binary of the first release, which is built from git history once and then cached.
 /// Returns `None` if this clone lacks that commit.
 pub(crate) fn first_release(root: &Path) -> anyhow::Result<Option<PathBuf>> {
-    let folder = cache("releases")?;
-    let kept = folder.join(format!("tinykv-{FIRST_RELEASE}"));
+    let dir = cache("releases")?;
+    let kept = dir.join(format!("tinykv-{FIRST_RELEASE}"));
     if kept.exists() {
         return Ok(Some(kept));
     }
-    let (source, archive) = (folder.join("source"), folder.join("source.tar"));
-    let mut git = limited(BUILD_LIMIT, "git");
+    let (source, archive) = (dir.join("source"), dir.join("source.tar"));
+    let mut git = with_timeout(BUILD_TIMEOUT, "git");
     git.current_dir(root)
         .args(["archive", "--format=tar", "--output"])
         .arg(&archive)
@@ -96,13 +96,13 @@ pub(crate) fn first_release(root: &Path) -> anyhow::Result<Option<PathBuf>> {
         fs::remove_dir_all(&source)?;
     }
     fs::create_dir_all(&source)?;
-    capture(limited(BUILD_LIMIT, "tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;
+    capture(with_timeout(BUILD_TIMEOUT, "tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;
     let target = source.join("target");
-    let mut command = cargo(&source, BUILD_LIMIT);
+    let mut command = cargo(&source, BUILD_TIMEOUT);
     command.args(["build", "--release", "-p", "tinykv", "--bin", "tinykv", "--target-dir"]);
     stream(command.arg(&target))?;
     // Rename into place, so that the cache never holds a partial binary.
-    let built = folder.join("tinykv.new");
+    let built = dir.join("tinykv.new");
     fs::copy(target.join("release/tinykv"), &built)?;
     fs::rename(&built, &kept)?;
     fs::remove_dir_all(&source)?;
@@ -112,21 +112,21 @@ pub(crate) fn first_release(root: &Path) -> anyhow::Result<Option<PathBuf>> {
 
 /// Builds `sim` and `chaos` if they are out of date, and returns their directory.
 pub(crate) fn harness(root: &Path, harness: Harness) -> anyhow::Result<PathBuf> {
-    let mut command = cargo(root, BUILD_LIMIT);
+    let mut command = cargo(root, BUILD_TIMEOUT);
     command.arg("build");
-    let folder = match harness {
-        Harness::Tested => {
+    let dir = match harness {
+        Harness::Debug => {
             // `--tests` selects the same features as `cargo test`, which avoids a rebuild.
             command.args(["--workspace", "--tests", "--bin", "sim", "--bin", "chaos"]);
             "debug"
         }
-        Harness::Fast => {
+        Harness::Release => {
             command.args(["--release", "-p", "sim", "-p", "chaos"]);
             "release"
         }
     };
     stream(&mut command)?;
-    Ok(target_dir(root)?.join(folder))
+    Ok(target_dir(root)?.join(dir))
 }
 
 /// Builds RocksDB, and returns false if the build does not finish within `limit`. With a compiler
@@ -136,7 +136,7 @@ pub(crate) fn compile_rocksdb(root: &Path, limit: Duration) -> anyhow::Result<bo
     command.args(["build", "--release", "-p", "engine", "--features", "rocksdb"]);
     match stream(&mut command) {
         Ok(_) => Ok(true),
-        Err(error) if error.is::<TookTooLong>() => Ok(false),
+        Err(error) if error.is::<TimedOut>() => Ok(false),
         Err(error) => Err(error),
     }
 }

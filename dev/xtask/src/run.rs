@@ -20,23 +20,23 @@ pub(crate) struct Executed {
     /// The number of executed units, such as tests, seeds or kills.
     pub count: u64,
     /// The name of the unit, with optional details. It is printed after the count.
-    pub what: String,
+    pub description: String,
     /// The reason why some of the work was skipped on this machine.
     pub skipped: Option<String>,
 }
 
 impl Executed {
     /// Creates a result with nothing skipped.
-    pub(crate) fn new(count: u64, what: impl Into<String>) -> Executed {
-        Executed { count, what: what.into(), skipped: None }
+    pub(crate) fn new(count: u64, description: impl Into<String>) -> Executed {
+        Executed { count, description: description.into(), skipped: None }
     }
 }
 
 impl fmt::Display for Executed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.count, self.what)?;
+        write!(f, "{} {}", self.count, self.description)?;
         match &self.skipped {
-            Some(why) => write!(f, " (SKIPPED: {why})"),
+            Some(reason) => write!(f, " (SKIPPED: {reason})"),
             None => Ok(()),
         }
     }
@@ -55,13 +55,13 @@ pub(crate) fn cache(name: &str) -> anyhow::Result<PathBuf> {
         Some(base) => PathBuf::from(base),
         None => PathBuf::from(std::env::var_os("HOME").context("HOME is not set")?).join(".cache"),
     };
-    let folder = base.join("tinykv").join(name);
-    fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
-    Ok(folder)
+    let dir = base.join("tinykv").join(name);
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    Ok(dir)
 }
 
 /// Creates a command that is killed, along with its children, if it runs longer than `limit`.
-pub(crate) fn limited(limit: Duration, program: impl AsRef<Path>) -> Command {
+pub(crate) fn with_timeout(limit: Duration, program: impl AsRef<Path>) -> Command {
     let mut command = Command::new("timeout");
     command.arg("--kill-after=10").arg(limit.as_secs().to_string()).arg(program.as_ref());
     command.stdin(Stdio::null());
@@ -70,7 +70,8 @@ pub(crate) fn limited(limit: Duration, program: impl AsRef<Path>) -> Command {
 
 /// Creates a `cargo` command that runs in the directory `root`.
 pub(crate) fn cargo(root: &Path, limit: Duration) -> Command {
-    let mut command = limited(limit, std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    let mut command =
+        with_timeout(limit, std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root);
     // Do not pass xtask's own Cargo variables to child builds. The build script of `ring` watches
     // these variables, so setting one would rebuild everything that depends on `ring`.
@@ -94,7 +95,7 @@ thread_local! {
 /// # Errors
 /// Returns the error of the first failed job in list order. All jobs finish first, so that no
 /// process is left behind.
-pub(crate) fn side_by_side<T: Sync>(
+pub(crate) fn in_parallel<T: Sync>(
     jobs: &[(&'static str, T)],
     run: impl Fn(&T) -> anyhow::Result<u64> + Sync,
 ) -> anyhow::Result<u64> {
@@ -141,13 +142,13 @@ pub(crate) fn capture(command: &mut Command) -> anyhow::Result<String> {
 /// A command was killed because it exceeded its timeout.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}: timed out")]
-pub(crate) struct TookTooLong(String);
+pub(crate) struct TimedOut(String);
 
 fn check(name: &str, status: ExitStatus) -> anyhow::Result<()> {
     match status.code() {
         Some(0) => Ok(()),
         // `timeout` exits with 124 on a timeout, or with 137 if it had to send SIGKILL.
-        Some(124 | 137) => Err(TookTooLong(name.to_owned()).into()),
+        Some(124 | 137) => Err(TimedOut(name.to_owned()).into()),
         _ => bail!("{name}: {status}"),
     }
 }
@@ -170,13 +171,16 @@ fn describe(command: &Command) -> String {
 pub(crate) fn tests_passed(output: &str) -> anyhow::Result<u64> {
     let mut sum = 0;
     for line in output.lines().filter_map(|line| line.trim().strip_prefix("test result: ")) {
-        let (verdict, counts) =
-            line.split_once(". ").with_context(|| format!("cannot parse the test status in \"{line}\""))?;
+        let (verdict, counts) = line
+            .split_once(". ")
+            .with_context(|| format!("cannot parse the test status in \"{line}\""))?;
         if verdict != "ok" {
             bail!("test result: {line}");
         }
-        let passed =
-            counts.split_once(" passed").with_context(|| format!("cannot parse the test count in \"{line}\""))?.0;
+        let passed = counts
+            .split_once(" passed")
+            .with_context(|| format!("cannot parse the test count in \"{line}\""))?
+            .0;
         sum += passed.parse::<u64>()?;
     }
     Ok(sum)
@@ -187,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tests_are_counted_over_all_binaries() {
+    fn passed_tests_are_summed_across_binaries() {
         let output = "running 2 tests\ntest result: ok. 2 passed; 0 failed; 0 ignored\n\
                       test result: ok. 40 passed; 0 failed; 1 ignored\n";
         assert_eq!(tests_passed(output).unwrap(), 42);
@@ -196,20 +200,20 @@ mod tests {
     }
 
     #[test]
-    fn jobs_run_at_the_same_time_and_a_failure_names_its_job() {
+    fn jobs_run_concurrently_and_error_names_job() {
         let both = std::sync::Barrier::new(2);
         let parse = |text: &&str| {
             both.wait();
             Ok(text.parse()?)
         };
-        assert_eq!(side_by_side(&[("a", "2"), ("b", "3")], parse).unwrap(), 5);
-        assert_eq!(side_by_side(&[("a", "2"), ("b", "x")], parse).unwrap_err().to_string(), "b");
+        assert_eq!(in_parallel(&[("a", "2"), ("b", "3")], parse).unwrap(), 5);
+        assert_eq!(in_parallel(&[("a", "2"), ("b", "x")], parse).unwrap_err().to_string(), "b");
     }
 
     #[test]
-    fn a_command_that_takes_too_long_is_ended() {
-        let error = capture(limited(Duration::from_secs(1), "sleep").arg("60")).unwrap_err();
-        assert!(error.is::<TookTooLong>(), "{error:#}");
-        assert_eq!(capture(limited(Duration::from_secs(10), "echo").arg("a")).unwrap(), "a\n");
+    fn command_is_killed_after_timeout() {
+        let error = capture(with_timeout(Duration::from_secs(1), "sleep").arg("60")).unwrap_err();
+        assert!(error.is::<TimedOut>(), "{error:#}");
+        assert_eq!(capture(with_timeout(Duration::from_secs(10), "echo").arg("a")).unwrap(), "a\n");
     }
 }

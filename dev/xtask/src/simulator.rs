@@ -7,8 +7,8 @@ use anyhow::{bail, ensure};
 use serde::Deserialize;
 
 use crate::{
-    programs::{self, BUILD_LIMIT, Harness},
-    run::{Executed, limited, stream},
+    programs::{self, BUILD_TIMEOUT, Harness},
+    run::{Executed, stream, with_timeout},
     sources::seed,
 };
 
@@ -33,7 +33,7 @@ pub(crate) struct Seeds {
 }
 
 /// The base timeout for a simulator run. A run that exceeds its timeout is assumed to hang.
-const LIMIT: Duration = Duration::from_secs(20 * 60);
+const TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 /// The fields that xtask reads from the simulator's report.
 #[derive(Debug, Deserialize)]
@@ -56,7 +56,7 @@ fn simulator(
     harness: Harness,
     limit: Duration,
 ) -> anyhow::Result<Command> {
-    let mut command = limited(limit, programs::harness(root, harness)?.join("sim"));
+    let mut command = with_timeout(limit, programs::harness(root, harness)?.join("sim"));
     if world == World::Stores {
         command.arg("store");
     }
@@ -73,18 +73,19 @@ struct SchedulersReport {
     rests_after: f64,
 }
 
-/// Benchmarks a scheduler leader failover in a large simulated cluster. docs/PERFORMANCE.md quotes
-/// these figures.
+/// Benchmarks a scheduler leader failover in a large simulated cluster.
+/// docs/reference/benchmarks.md quotes these figures.
 pub(crate) fn schedulers(root: &Path) -> anyhow::Result<Executed> {
     // The benchmark rebuilds the simulator without coverage probes, so it needs the build timeout.
-    let mut command = simulator(root, World::Group, Harness::Fast, BUILD_LIMIT)?;
+    let mut command = simulator(root, World::Group, Harness::Release, BUILD_TIMEOUT)?;
     command.args(["bench-schedulers", "-o", "json"]).current_dir(root);
     let report: SchedulersReport = serde_json::from_str(&stream(&mut command)?)?;
-    let what = format!(
-        "regions: converged {:.0} s after the scheduler leader crashed; per region: {:.0} bytes, {:.1} us of CPU per idle minute, {:.1} us of CPU for the failover",
+    let description = format!(
+        "regions: converged {:.0} s after the scheduler leader crashed; per region: {:.0} bytes, \
+         {:.1} us of CPU per idle minute, {:.1} us of CPU for the failover",
         report.rests_after, report.bytes, report.idle_micros, report.change_micros
     );
-    Ok(Executed::new(report.regions, what))
+    Ok(Executed::new(report.regions, description))
 }
 
 /// Runs a range of seeds with all faults enabled.
@@ -95,8 +96,8 @@ pub(crate) fn seeds(
     seeds: Seeds,
 ) -> anyhow::Result<Executed> {
     let minutes = seeds.minutes.map(|minutes| Duration::from_secs_f64(60.0 * minutes));
-    let by_count = if harness == Harness::Fast { 24 * LIMIT } else { LIMIT };
-    let limit = minutes.map_or(by_count, |minutes| minutes + LIMIT);
+    let by_count = if harness == Harness::Release { 24 * TIMEOUT } else { TIMEOUT };
+    let limit = minutes.map_or(by_count, |minutes| minutes + TIMEOUT);
     let mut command = simulator(root, world, harness, limit)?;
     let (from, count) = (seeds.from.to_string(), seeds.count.to_string());
     command.args(["run", "--seeds", &count, "--from", &from, "-o", "json"]);
@@ -109,25 +110,25 @@ pub(crate) fn seeds(
         "the simulator found {} violations; the output above has the replay command for each",
         report.violations
     );
-    let what =
+    let description =
         format!("seeds from {from}, {:.1} virtual hours, no violations", report.virtual_hours);
-    let late = seeds.count.saturating_sub(report.seeds);
-    let skipped = (0 < late).then(|| format!("{late} seeds did not run before the time limit"));
-    Ok(Executed { skipped, ..Executed::new(report.seeds, what) })
+    let missed = seeds.count.saturating_sub(report.seeds);
+    let skipped = (0 < missed).then(|| format!("{missed} seeds did not run before the time limit"));
+    Ok(Executed { skipped, ..Executed::new(report.seeds, description) })
 }
 
 /// Enables the mutants one at a time. Each must be caught by a seed that passes without it.
 ///
 /// If `sample` is set, only that many mutants run. The selection depends on the git tree.
-pub(crate) fn mutants(root: &Path, world: World, some: Option<u64>) -> anyhow::Result<Executed> {
-    let mut command = simulator(root, world, Harness::Fast, 6 * LIMIT)?;
+pub(crate) fn mutants(root: &Path, world: World, sample: Option<u64>) -> anyhow::Result<Executed> {
+    let mut command = simulator(root, world, Harness::Release, 6 * TIMEOUT)?;
     command.args(["mutants", "-o", "json"]);
-    if let Some(count) = some {
+    if let Some(count) = sample {
         let first = (seed(root) >> 16).to_string();
         command.args(["--first", &first, "--count", &count.to_string()]);
     }
     let report: MutantsReport = serde_json::from_str(&stream(&mut command)?)?;
-    if report.caught != report.total || some.is_some_and(|count| report.total != count) {
+    if report.caught != report.total || sample.is_some_and(|count| report.total != count) {
         bail!("only {} of {} mutants were caught", report.caught, report.total)
     }
     Ok(Executed::new(report.total, "mutants, all caught"))

@@ -13,12 +13,12 @@ use std::{
 
 use anyhow::ensure;
 
-use crate::run::{capture, cargo, limited};
+use crate::run::{capture, cargo, with_timeout};
 
 /// Derives a seed from the git tree hash. The same tree gives the same seed, so a CI run can be
 /// reproduced before the change lands.
 pub(crate) fn seed(root: &Path) -> u64 {
-    let mut command = limited(Duration::from_secs(30), "git");
+    let mut command = with_timeout(Duration::from_secs(30), "git");
     let tree =
         capture(command.current_dir(root).args(["rev-parse", "HEAD^{tree}"])).unwrap_or_default();
     tree.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(1)
@@ -35,22 +35,22 @@ pub(crate) struct Sources {
 
 /// The inputs of every build: dependency versions, profiles, compiler flags, the toolchain and the
 /// protobuf sources.
-const OF_ALL: Sources = Sources {
+const COMMON_SOURCES: Sources = Sources {
     crates: &[],
     files: &["Cargo.toml", ".cargo/config.toml", "rust-toolchain.toml", "proto/"],
 };
 
 /// The content hashes of all tracked files, and of untracked files that are not ignored.
 #[derive(Debug, Default)]
-pub(crate) struct Contents(BTreeMap<String, u64>);
+pub(crate) struct FileHashes(BTreeMap<String, u64>);
 
-impl Contents {
+impl FileHashes {
     /// Hashes the files in the working tree.
-    pub(crate) fn read(root: &Path) -> anyhow::Result<Contents> {
-        let mut command = limited(Duration::from_secs(60), "git");
+    pub(crate) fn read(root: &Path) -> anyhow::Result<FileHashes> {
+        let mut command = with_timeout(Duration::from_secs(60), "git");
         let list = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
         let list = capture(command.current_dir(root).args(list))?;
-        let mut contents = Contents::default();
+        let mut contents = FileHashes::default();
         for path in list.split('\0').filter(|path| !path.is_empty()) {
             // Skip tracked files whose deletion has not been staged yet.
             if let Ok(bytes) = fs::read(root.join(path)) {
@@ -75,14 +75,14 @@ impl Contents {
         }
         let packages = packages(&capture(&mut command)?, root);
         ensure!(sources.crates.len() <= packages.len(), "unexpected output format from cargo tree");
-        Ok(self.of(&packages, sources))
+        Ok(self.hash_files(&packages, sources))
     }
 
-    fn of(&self, packages: &BTreeSet<String>, sources: Sources) -> u64 {
+    fn hash_files(&self, packages: &BTreeSet<String>, sources: Sources) -> u64 {
         let is_in = |path: &str| {
-            let named = OF_ALL.files.iter().chain(sources.files);
+            let named = COMMON_SOURCES.files.iter().chain(sources.files);
             let mut named = named.map(|name| (name, name.ends_with('/')));
-            named.any(|(name, is_folder)| path == *name || is_folder && path.starts_with(name))
+            named.any(|(name, is_dir)| path == *name || is_dir && path.starts_with(name))
                 || packages.iter().any(|package| {
                     let inside = path.strip_prefix(package.as_str());
                     inside.is_some_and(|rest| rest.starts_with('/') && !rest.starts_with("/tests/"))
@@ -105,7 +105,7 @@ fn packages(tree: &str, root: &Path) -> BTreeSet<String> {
         // `cargo tree` appends `(*)` to packages that it has already listed.
         let line = line.trim_end_matches(" (*)");
         match line.split_once(&root) {
-            Some((_, folder)) => folder.trim_end_matches(')').to_owned(),
+            Some((_, dir)) => dir.trim_end_matches(')').to_owned(),
             None => line.to_owned(),
         }
     };
@@ -119,7 +119,7 @@ mod tests {
     const RAFT: Sources = Sources { crates: &["raft"], files: &["dev/sim/"] };
 
     #[test]
-    fn crates_are_folders_and_others_have_versions() {
+    fn parses_workspace_and_external_crates() {
         let tree = "raft v0.1.0 (/a/b/crates/raft)\ntypes v0.1.0 (/a/b/crates/types)\n\
                     bytes v1.12.0\nbytes v1.12.0 (*)\n\ntypes v0.1.0 (/a/b/crates/types) (*)\n";
         let expected = ["bytes v1.12.0", "crates/raft", "crates/types"].map(str::to_owned);
@@ -127,11 +127,11 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_proof_is_about_changes_its_number() {
+    fn hash_changes_only_with_step_inputs() {
         let packages = BTreeSet::from(["crates/raft".to_owned(), "bytes v1.12.0".to_owned()]);
-        let mut contents = Contents::default();
+        let mut contents = FileHashes::default();
         contents.add("crates/raft/src/lib.rs", b"1");
-        let hash = |contents: &Contents| contents.of(&packages, RAFT);
+        let hash = |contents: &FileHashes| contents.hash_files(&packages, RAFT);
         let before = hash(&contents);
         for path in ["crates/raft/tests/it/main.rs", "crates/raftstore/src/lib.rs", "docs/a.md"] {
             contents.add(path, b"1");
@@ -149,6 +149,10 @@ mod tests {
             assert_ne!(hash(&contents), last, "{path}");
             last = hash(&contents);
         }
-        assert_ne!(contents.of(&BTreeSet::new(), RAFT), last, "dependency versions should affect the hash");
+        assert_ne!(
+            contents.hash_files(&BTreeSet::new(), RAFT),
+            last,
+            "dependency versions should affect the hash"
+        );
     }
 }

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use client::{Client, KeyLayout, LastingPair, Pair};
+use client::{Client, ExpiringPair, KeyLayout, Pair};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
 use tokio::time::{Instant, sleep};
@@ -17,18 +17,18 @@ use types::{ApiMode, Bytes, KeyMode, KeyRange};
 
 use super::{
     Progress, Repository,
-    base::{Base, Extent},
-    hold::{HELD_FOR, HELD_FOR_NEXT, Hold},
-    patience::{Patience, insist},
-    walk::{Source, Walk},
+    base::{BackupType, Base},
+    retry::{RetryBudget, with_retries},
+    safe_point::{BASE_SAFE_POINT_TTL, SAFE_POINT_TTL, ServiceSafePoint},
+    scan::{Scanner, Source},
     whole_cluster,
 };
 use crate::{
-    Error, Head, KeyForm, Manifest, PieceId, Result, Section, Space,
-    cut::{Cut, Cutter},
-    manifest::cut_at,
-    piece::{self, Piece},
-    rate::Rate,
+    ChunkId, Error, Header, KeyForm, Manifest, Result, Section, Space,
+    chunk::{self, Chunk},
+    chunker::{Chunker, PendingChunk},
+    manifest::split_at,
+    rate::RateLimiter,
 };
 
 /// The number of regions read concurrently. Each reader may buffer a page and a chunk. A low number
@@ -36,7 +36,7 @@ use crate::{
 const READERS: usize = 4;
 
 /// The number of regions fetched from the scheduler per request.
-const REGIONS: usize = 1000;
+const REGION_BATCH: usize = 1000;
 
 /// Options for [`back_up`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,23 +47,23 @@ pub struct BackupOptions {
 
 /// The summary of a completed backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BackupDone {
+pub struct BackupSummary {
     /// The name of the backup.
     pub name: String,
     /// The source cluster and backup timestamp.
-    pub head: Head,
+    pub header: Header,
     /// Whether this run resumed an interrupted backup.
-    pub was_begun: bool,
+    pub resumed: bool,
     /// Whether the transactional data was read in full or incrementally.
-    pub extent: Extent,
+    pub backup_type: BackupType,
     /// The number of pairs in the backup.
     pub pairs: u64,
     /// The uncompressed size of the pairs in bytes.
     pub bytes: u64,
     /// The number of distinct chunks in the backup.
-    pub pieces: usize,
+    pub chunks: usize,
     /// The number of chunks that this run wrote. The rest were already in the repository.
-    pub new_pieces: usize,
+    pub new_chunks: usize,
 }
 
 /// Backs up all data in the cluster.
@@ -77,17 +77,17 @@ pub async fn back_up(
     repository: &Repository,
     options: &BackupOptions,
     progress: &Progress,
-) -> Result<BackupDone> {
-    repository.alone(make(client, repository, options, progress)).await
+) -> Result<BackupSummary> {
+    repository.with_lock(back_up_locked(client, repository, options, progress)).await
 }
 
-async fn make(
+async fn back_up_locked(
     client: &Client,
     repository: &Repository,
     options: &BackupOptions,
     progress: &Progress,
-) -> Result<BackupDone> {
-    let there = repository.pieces().await?;
+) -> Result<BackupSummary> {
+    let stored_chunks = repository.chunks().await?;
     let (state, client) = &whole_cluster(client).await?;
     let kinds: &[KeyMode] = match (state.api_mode, state.key_mode) {
         (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => &[KeyMode::Raw],
@@ -96,117 +96,126 @@ async fn make(
         (ApiMode::V1, _) => &[KeyMode::Txn],
         (ApiMode::V2, _) => &[KeyMode::Txn, KeyMode::Raw],
     };
-    let (begun, hold) = begin(client, repository, state.api_mode, &there).await?;
+    let (in_progress, safe_point) =
+        resume_or_start(client, repository, state.api_mode, &stored_chunks).await?;
     let base = match kinds.contains(&KeyMode::Txn) {
-        true => Base::find(client, repository, &begun.manifest.head).await?,
+        true => Base::find(client, repository, &in_progress.manifest.header).await?,
         false => None,
     };
     let run = Run {
         client,
         repository,
         progress,
-        head: begun.manifest.head,
+        header: in_progress.manifest.header,
         base,
-        there: Mutex::new(there),
-        rate: options.bytes_per_second.map(|bytes| Mutex::new(Rate::new(bytes))),
+        stored_chunks: Mutex::new(stored_chunks),
+        rate: options.bytes_per_second.map(|bytes| Mutex::new(RateLimiter::new(bytes))),
         started: Instant::now(),
-        notes: AtomicUsize::new(begun.notes),
-        new_pieces: AtomicUsize::new(0),
+        next_checkpoint: AtomicUsize::new(in_progress.next_checkpoint),
+        new_chunks: AtomicUsize::new(0),
     };
-    let mut manifest = begun.manifest;
-    let was_begun = !manifest.sections.is_empty();
+    let mut manifest = in_progress.manifest;
+    let resumed = !manifest.sections.is_empty();
     let sections = tokio::select! {
         read = run.read(&manifest, kinds) => read?,
-        error = hold.keep() => return Err(error),
+        error = safe_point.keep_alive() => return Err(error),
     };
     manifest.extend(sections);
-    if manifest.head.keys == KeyForm::Full {
+    if manifest.header.keys == KeyForm::Full {
         // The scheduler never deletes a keyspace, so a list fetched last covers every keyspace in
         // the sections.
-        manifest.keyspaces = insist(async || client.keyspaces().await).await?;
+        manifest.keyspaces = with_retries(async || client.keyspaces().await).await?;
     }
     // The GC safe point only advances. If it has not passed the backup timestamp now, the snapshot
     // was intact for the whole read.
-    if kinds.contains(&KeyMode::Txn) && !hold.take(HELD_FOR_NEXT).await? {
-        return Err(Error::Outdated);
+    if kinds.contains(&KeyMode::Txn) && !safe_point.update(BASE_SAFE_POINT_TTL).await? {
+        return Err(Error::SafePointExceeded);
     }
-    let name = manifest.head.name();
-    if let Some(flaw) = manifest.flaw() {
-        return Err(Error::Damaged { name, what: flaw.to_owned() });
+    let name = manifest.header.name();
+    if let Some(defect) = manifest.defect() {
+        return Err(Error::Corrupt { name, detail: defect.to_owned() });
     }
     repository.put_manifest(&manifest).await?;
-    repository.remove_unfinished(&name).await?;
+    repository.remove_checkpoints(&name).await?;
     // The report only feeds an alert. The backup is complete without it.
-    let _ = client.txn().report_backup(manifest.head.at).await;
-    let extent = match run.base {
+    let _ = client.txn().report_backup(manifest.header.backup_ts).await;
+    let backup_type = match run.base {
         Some(base) => base.release().await,
-        None => Extent::All,
+        None => BackupType::Full,
     };
     if !kinds.contains(&KeyMode::Txn) {
-        hold.release().await;
+        safe_point.release().await;
     }
-    Ok(BackupDone {
+    Ok(BackupSummary {
         name,
-        head: manifest.head,
-        was_begun,
-        extent,
-        pairs: manifest.pieces().map(|piece| piece.pairs).sum(),
-        bytes: manifest.pieces().map(|piece| piece.bytes).sum(),
-        pieces: manifest.pieces().map(|piece| piece.id).collect::<BTreeSet<_>>().len(),
-        new_pieces: run.new_pieces.into_inner(),
+        header: manifest.header,
+        resumed,
+        backup_type,
+        pairs: manifest.chunks().map(|chunk| chunk.pairs).sum(),
+        bytes: manifest.chunks().map(|chunk| chunk.bytes).sum(),
+        chunks: manifest.chunks().map(|chunk| chunk.id).collect::<BTreeSet<_>>().len(),
+        new_chunks: run.new_chunks.into_inner(),
     })
 }
 
 /// A new or resumed backup that is not complete yet.
-struct Begun {
+struct InProgress {
     manifest: Manifest,
     /// The next unused checkpoint number.
-    notes: usize,
+    next_checkpoint: usize,
 }
 
 /// Resumes an interrupted backup if its snapshot is still readable. Otherwise starts a new backup.
-async fn begin(
+async fn resume_or_start(
     client: &Client,
     repository: &Repository,
     api: ApiMode,
-    there: &BTreeSet<PieceId>,
-) -> Result<(Begun, Hold)> {
+    stored_chunks: &BTreeSet<ChunkId>,
+) -> Result<(InProgress, ServiceSafePoint)> {
     let (now, cluster) = (client.timestamp().await?, client.cluster_id());
-    let new = Head::new(cluster, api, now);
-    let hold = |head: &Head| Hold::new(client.txn(), &head.name(), head.at);
-    let mut unfinished = repository.unfinished(Some(cluster)).await?;
-    unfinished.sort_by_key(|note| note.manifest.head.at);
-    while let Some(head) = unfinished.last().map(|note| note.manifest.head) {
-        let first = unfinished.partition_point(|note| note.manifest.head.at < head.at);
-        let notes = unfinished.split_off(first);
-        let age = Duration::from_millis(now.physical_ms().saturating_sub(head.at.physical_ms()));
-        let hold = hold(&head);
-        if head.is_compatible(&new) && age < HELD_FOR && hold.take(HELD_FOR).await? {
+    let new = Header::new(cluster, api, now);
+    let safe_point =
+        |header: &Header| ServiceSafePoint::new(client.txn(), &header.name(), header.backup_ts);
+    let mut unfinished = repository.checkpoints(Some(cluster)).await?;
+    unfinished.sort_by_key(|checkpoint| checkpoint.manifest.header.backup_ts);
+    while let Some(header) = unfinished.last().map(|checkpoint| checkpoint.manifest.header) {
+        let first = unfinished
+            .partition_point(|checkpoint| checkpoint.manifest.header.backup_ts < header.backup_ts);
+        let checkpoints = unfinished.split_off(first);
+        let age =
+            Duration::from_millis(now.physical_ms().saturating_sub(header.backup_ts.physical_ms()));
+        let safe_point = safe_point(&header);
+        if header.is_compatible(&new)
+            && age < SAFE_POINT_TTL
+            && safe_point.update(SAFE_POINT_TTL).await?
+        {
             let number = |name: &str| name.rsplit_once('.')?.1.parse::<usize>().ok();
-            let last = notes.iter().filter_map(|note| number(&note.name)).max();
-            let mut manifest = Manifest::new(head);
-            for note in notes {
+            let last = checkpoints.iter().filter_map(|checkpoint| number(&checkpoint.name)).max();
+            let mut manifest = Manifest::new(header);
+            for checkpoint in checkpoints {
                 // A section may reference a shared chunk that another section's reader had not
                 // finished writing at the time of the crash.
-                let is_whole = note.manifest.pieces().all(|piece| there.contains(&piece.id));
-                match is_whole {
-                    true => manifest.extend(note.manifest.sections),
-                    false => repository.remove_note(&note.name).await?,
+                let is_complete =
+                    checkpoint.manifest.chunks().all(|chunk| stored_chunks.contains(&chunk.id));
+                match is_complete {
+                    true => manifest.extend(checkpoint.manifest.sections),
+                    false => repository.remove_checkpoint(&checkpoint.name).await?,
                 }
             }
-            let begun = Begun { manifest, notes: last.map_or(0, |last| last + 1) };
-            return Ok((begun, hold));
+            let in_progress =
+                InProgress { manifest, next_checkpoint: last.map_or(0, |last| last + 1) };
+            return Ok((in_progress, safe_point));
         }
-        repository.remove_unfinished(&head.name()).await?;
-        hold.release().await;
+        repository.remove_checkpoints(&header.name()).await?;
+        safe_point.release().await;
     }
-    let hold = hold(&new);
-    if !hold.take(HELD_FOR).await? {
-        return Err(Error::Outdated);
+    let safe_point = safe_point(&new);
+    if !safe_point.update(SAFE_POINT_TTL).await? {
+        return Err(Error::SafePointExceeded);
     }
     let manifest = Manifest::new(new);
-    repository.put_unfinished(&manifest, 0).await?;
-    Ok((Begun { manifest, notes: 1 }, hold))
+    repository.put_checkpoint(&manifest, 0).await?;
+    Ok((InProgress { manifest, next_checkpoint: 1 }, safe_point))
 }
 
 /// The state shared by the concurrent readers of one backup run.
@@ -214,14 +223,14 @@ pub(super) struct Run<'a> {
     pub(super) client: &'a Client,
     pub(super) repository: &'a Repository,
     progress: &'a Progress,
-    pub(super) head: Head,
+    pub(super) header: Header,
     base: Option<Base>,
     /// The chunks that are in the repository or are being written by this run.
-    there: Mutex<BTreeSet<PieceId>>,
-    rate: Option<Mutex<Rate>>,
+    stored_chunks: Mutex<BTreeSet<ChunkId>>,
+    rate: Option<Mutex<RateLimiter>>,
     started: Instant,
-    notes: AtomicUsize,
-    new_pieces: AtomicUsize,
+    next_checkpoint: AtomicUsize,
+    new_chunks: AtomicUsize,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -230,23 +239,23 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Run<'_> {
     /// Backs up the key ranges that the manifest does not cover yet, one task per region.
-    async fn read(&self, begun: &Manifest, kinds: &[KeyMode]) -> Result<Vec<Section>> {
+    async fn read(&self, in_progress: &Manifest, kinds: &[KeyMode]) -> Result<Vec<Section>> {
         let mut tasks = Vec::new();
         for &kind in kinds {
             let (space, layout) = match kind {
                 KeyMode::Txn => (Space::Txn, self.client.txn_layout()),
                 KeyMode::Raw => (Space::RAW[0], self.client.layout()),
             };
-            let ranges = cut_at(begun.gaps(space), &self.region_bounds(layout).await?);
+            let ranges = split_at(in_progress.gaps(space), &self.region_bounds(layout).await?);
             tasks.extend(ranges.into_iter().map(|range| (kind, range)));
         }
-        self.progress.expect(tasks.len());
+        self.progress.add_steps(tasks.len());
         let read = stream::iter(tasks).map(|(kind, range)| async move {
             let sections = match kind {
                 KeyMode::Txn => vec![self.read_txn(range).await?],
                 KeyMode::Raw => self.read_raw(range).await?,
             };
-            self.progress.step();
+            self.progress.finish_step();
             Ok::<_, Error>(sections)
         });
         let read: Vec<Vec<Section>> = read.buffer_unordered(READERS).try_collect().await?;
@@ -257,7 +266,7 @@ impl Run<'_> {
     async fn region_bounds(&self, layout: KeyLayout) -> Result<Vec<Bytes>> {
         let (mut bounds, mut rest) = (Vec::new(), KeyRange::all());
         loop {
-            let regions = self.client.regions(rest.clone(), REGIONS).await?;
+            let regions = self.client.regions(rest.clone(), REGION_BATCH).await?;
             let starts = regions.iter().map(|region| &region.region.range.start);
             let user_key = |bound: &Bytes| layout.user_key(&layout.request_bound(bound)?);
             bounds.extend(starts.filter_map(user_key).filter(|bound| !bound.is_empty()));
@@ -269,38 +278,38 @@ impl Run<'_> {
     }
 
     async fn read_txn(&self, range: KeyRange) -> Result<Section> {
-        let mut pieces = Pieces::new(&range);
-        let taken_over = match &self.base {
-            Some(base) => base.take_over(self, &range, &mut pieces).await?,
+        let mut chunks = ChunkWriter::new(&range);
+        let is_incremental = match &self.base {
+            Some(base) => base.read_incremental(self, &range, &mut chunks).await?,
             None => false,
         };
-        if !taken_over {
-            pieces = Pieces::new(&range);
-            self.read_pairs(range.clone(), &mut pieces).await?;
+        if !is_incremental {
+            chunks = ChunkWriter::new(&range);
+            self.read_pairs(range.clone(), &mut chunks).await?;
         }
-        let wait = pieces.wait;
+        let wait = chunks.wait;
         let section =
-            Section { space: Space::Txn, range, read_at_ms: 0, pieces: pieces.finish(self).await? };
-        self.note(std::slice::from_ref(&section)).await?;
+            Section { space: Space::Txn, range, read_at_ms: 0, chunks: chunks.finish(self).await? };
+        self.checkpoint(std::slice::from_ref(&section)).await?;
         sleep(wait).await;
         Ok(section)
     }
 
     /// Scans all transactional pairs in `range` at the backup timestamp and appends them to
     /// `chunks`.
-    pub(super) async fn read_pairs(&self, range: KeyRange, pieces: &mut Pieces) -> Result<()> {
-        let source = Source::new(self.client, Space::Txn, self.head.at);
-        let mut walk = Walk::new(source, range);
-        while !walk.is_over() {
-            sleep(pieces.wait).await;
-            let Some(page) = walk.next().await? else { break };
+    pub(super) async fn read_pairs(&self, range: KeyRange, chunks: &mut ChunkWriter) -> Result<()> {
+        let source = Source::new(self.client, Space::Txn, self.header.backup_ts);
+        let mut scanner = Scanner::new(source, range);
+        while !scanner.is_done() {
+            sleep(chunks.wait).await;
+            let Some(page) = scanner.next().await? else { break };
             let mut bytes = 0;
             for Pair { key, value } in page.pairs {
-                let pair = LastingPair { key, value, expire_at_ms: None };
-                bytes += piece::encoded_len(&pair);
-                pieces.push(self, &pair).await?;
+                let pair = ExpiringPair { key, value, expire_at_ms: None };
+                bytes += chunk::encoded_len(&pair);
+                chunks.push(self, &pair).await?;
             }
-            pieces.wait = self.pass(bytes);
+            chunks.wait = self.throttle(bytes);
         }
         Ok(())
     }
@@ -308,7 +317,7 @@ impl Run<'_> {
     /// Backs up the raw keys in `range` region by region. Each region is read from its own
     /// snapshot.
     async fn read_raw(&self, mut range: KeyRange) -> Result<Vec<Section>> {
-        let (mut sections, mut patience) = (Vec::new(), Patience::new());
+        let (mut sections, mut budget) = (Vec::new(), RetryBudget::new());
         loop {
             match self.read_region(range.clone()).await {
                 Ok(read) => {
@@ -318,10 +327,10 @@ impl Run<'_> {
                         return Ok(sections);
                     }
                     range.start = end;
-                    patience.renew();
+                    budget.reset();
                 }
                 // The leader may have changed. Retry the region from a new snapshot.
-                Err(Error::Cluster(error)) => patience.wait(error).await?,
+                Err(Error::Cluster(error)) => budget.wait(error).await?,
                 Err(error) => return Err(error),
             }
         }
@@ -333,98 +342,99 @@ impl Run<'_> {
         let read_at_ms = RealClock::new().wall_ms();
         let mut export = self.client.export_raw(range).await?;
         let range = export.range().clone();
-        let mut pieces = Space::RAW.map(|space| (space, Pieces::new(&range)));
+        let mut chunks = Space::RAW.map(|space| (space, ChunkWriter::new(&range)));
         let mut wait = Duration::ZERO;
         while let Some((cf, pairs)) = export.next().await? {
-            let of_family = pieces.iter_mut().find(|(space, _)| *space == Space::Raw(cf));
-            let (_, pieces) = of_family.expect("every column family should have a chunk writer");
+            let entry = chunks.iter_mut().find(|(space, _)| *space == Space::Raw(cf));
+            let (_, chunks) = entry.expect("every column family should have a chunk writer");
             for pair in &pairs {
-                pieces.push(self, pair).await?;
+                chunks.push(self, pair).await?;
             }
-            wait = self.pass(pairs.iter().map(piece::encoded_len).sum());
-            if !export.is_over() {
+            wait = self.throttle(pairs.iter().map(chunk::encoded_len).sum());
+            if !export.is_finished() {
                 sleep(wait).await;
             }
         }
-        let mut sections = Vec::with_capacity(pieces.len());
-        for (space, pieces) in pieces {
-            let (range, pieces) = (range.clone(), pieces.finish(self).await?);
-            sections.push(Section { space, range, read_at_ms, pieces });
+        let mut sections = Vec::with_capacity(chunks.len());
+        for (space, chunks) in chunks {
+            let (range, chunks) = (range.clone(), chunks.finish(self).await?);
+            sections.push(Section { space, range, read_at_ms, chunks });
         }
-        self.note(&sections).await?;
+        self.checkpoint(&sections).await?;
         sleep(wait).await;
         Ok(sections.try_into().expect("every column family should have a section"))
     }
 
     /// Writes a checkpoint for completed sections, so that a resumed backup can skip them.
-    async fn note(&self, sections: &[Section]) -> Result<()> {
-        let part = Manifest { sections: sections.to_vec(), ..Manifest::new(self.head) };
-        let number = self.notes.fetch_add(1, Ordering::Relaxed);
-        self.repository.put_unfinished(&part, number).await
+    async fn checkpoint(&self, sections: &[Section]) -> Result<()> {
+        let part = Manifest { sections: sections.to_vec(), ..Manifest::new(self.header) };
+        let number = self.next_checkpoint.fetch_add(1, Ordering::Relaxed);
+        self.repository.put_checkpoint(&part, number).await
     }
 
     /// Returns true if the chunk is in the repository or is being written.
-    pub(super) fn has(&self, id: PieceId) -> bool {
-        lock(&self.there).contains(&id)
+    pub(super) fn has_chunk(&self, id: ChunkId) -> bool {
+        lock(&self.stored_chunks).contains(&id)
     }
 
     /// Records that `bytes` were read, and returns the delay that the rate limit requires before
     /// the next read. The caller sleeps, so that it can checkpoint completed work first.
-    pub(super) fn pass(&self, bytes: u64) -> Duration {
-        self.progress.moved(bytes);
+    pub(super) fn throttle(&self, bytes: u64) -> Duration {
+        self.progress.add_bytes(bytes);
         let rate = self.rate.as_ref();
-        rate.map_or(Duration::ZERO, |rate| lock(rate).pass(self.started.elapsed(), bytes))
+        rate.map_or(Duration::ZERO, |rate| lock(rate).consume(self.started.elapsed(), bytes))
     }
 
     /// Writes a chunk unless the repository already has it.
-    async fn store(&self, cut: Cut) -> Result<Piece> {
-        let hashed = tokio::task::spawn_blocking(move || (cut.piece(), cut)).await;
-        let (piece, cut) = hashed.expect("chunk hashing panicked");
-        if lock(&self.there).insert(piece.id) {
-            let packed = tokio::task::spawn_blocking(move || piece::encode(&cut.contents)).await;
-            let file = packed.expect("chunk compression panicked");
-            self.repository.put_piece(piece.id, file).await?;
-            self.new_pieces.fetch_add(1, Ordering::Relaxed);
+    async fn store(&self, pending: PendingChunk) -> Result<Chunk> {
+        let hashed = tokio::task::spawn_blocking(move || (pending.to_chunk(), pending)).await;
+        let (chunk, pending) = hashed.expect("chunk hashing panicked");
+        if lock(&self.stored_chunks).insert(chunk.id) {
+            let encoded =
+                tokio::task::spawn_blocking(move || chunk::encode(&pending.contents)).await;
+            let file = encoded.expect("chunk compression panicked");
+            self.repository.put_chunk(chunk.id, file).await?;
+            self.new_chunks.fetch_add(1, Ordering::Relaxed);
         }
-        Ok(piece)
+        Ok(chunk)
     }
 }
 
 /// Splits the pairs of one section into chunks and stores them.
-pub(super) struct Pieces {
-    cutter: Cutter,
-    stored: Vec<Piece>,
+pub(super) struct ChunkWriter {
+    chunker: Chunker,
+    stored: Vec<Chunk>,
     /// The rate limit delay to apply before the next read.
     pub(super) wait: Duration,
 }
 
-impl Pieces {
-    fn new(range: &KeyRange) -> Pieces {
-        let cutter = Cutter::new(range.start.clone());
-        Pieces { cutter, stored: Vec::new(), wait: Duration::ZERO }
+impl ChunkWriter {
+    fn new(range: &KeyRange) -> ChunkWriter {
+        let chunker = Chunker::new(range.start.clone());
+        ChunkWriter { chunker, stored: Vec::new(), wait: Duration::ZERO }
     }
 
     /// Flushes the buffered pairs and appends a chunk that is already stored. Subsequent keys must
     /// be at least `next`.
-    pub(super) async fn add(&mut self, run: &Run<'_>, piece: Piece, next: Bytes) -> Result<()> {
-        let before = std::mem::replace(&mut self.cutter, Cutter::new(next));
-        if let Some(cut) = before.finish() {
-            self.stored.push(run.store(cut).await?);
+    pub(super) async fn add(&mut self, run: &Run<'_>, chunk: Chunk, next: Bytes) -> Result<()> {
+        let before = std::mem::replace(&mut self.chunker, Chunker::new(next));
+        if let Some(pending) = before.finish() {
+            self.stored.push(run.store(pending).await?);
         }
-        self.stored.push(piece);
+        self.stored.push(chunk);
         Ok(())
     }
 
-    pub(super) async fn push(&mut self, run: &Run<'_>, pair: &LastingPair) -> Result<()> {
-        if let Some(cut) = self.cutter.push(pair) {
-            self.stored.push(run.store(cut).await?);
+    pub(super) async fn push(&mut self, run: &Run<'_>, pair: &ExpiringPair) -> Result<()> {
+        if let Some(pending) = self.chunker.push(pair) {
+            self.stored.push(run.store(pending).await?);
         }
         Ok(())
     }
 
-    async fn finish(mut self, run: &Run<'_>) -> Result<Vec<Piece>> {
-        if let Some(cut) = self.cutter.finish() {
-            self.stored.push(run.store(cut).await?);
+    async fn finish(mut self, run: &Run<'_>) -> Result<Vec<Chunk>> {
+        if let Some(pending) = self.chunker.finish() {
+            self.stored.push(run.store(pending).await?);
         }
         Ok(self.stored)
     }

@@ -6,41 +6,41 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use client::{Client, LastingPair, Pair};
+use client::{Client, ExpiringPair, Pair};
 use tokio::time::sleep;
 use types::{Bytes, Code, KeyRange, TimeStamp};
 
 use super::{
     Repository,
-    backup::{Pieces, Run},
-    hold::{HELD_FOR_NEXT, Hold},
-    patience::{Patience, insist},
+    backup::{ChunkWriter, Run},
+    retry::{RetryBudget, with_retries},
+    safe_point::{BASE_SAFE_POINT_TTL, ServiceSafePoint},
 };
 use crate::{
-    Error, Head, Piece, Result, Space,
-    pages::{FIRST, fitting},
-    piece::encoded_len,
+    Chunk, Error, Header, Result, Space,
+    chunk::encoded_len,
+    pages::{INITIAL_LIMIT, limit_for},
     target::{Step, steps, within},
 };
 
 /// Whether a backup read the transactional data in full or incrementally.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Extent {
+pub enum BackupType {
     /// A full read, because there was no usable previous backup.
-    All,
+    Full,
     /// An incremental read of the changes since the named backup.
-    Since(String),
+    Incremental(String),
     /// A full read, because GC has passed the timestamp of the named previous backup.
-    Lapsed(String),
+    BaseExpired(String),
 }
 
 /// The base of an incremental backup: the newest earlier backup of the same cluster.
 pub(super) struct Base {
-    head: Head,
+    header: Header,
     /// The base's chunks with their key ranges.
     steps: Vec<Step>,
-    hold: Hold,
-    has_lapsed: AtomicBool,
+    safe_point: ServiceSafePoint,
+    is_expired: AtomicBool,
 }
 
 impl Base {
@@ -49,21 +49,21 @@ impl Base {
     pub(super) async fn find(
         client: &Client,
         repository: &Repository,
-        head: &Head,
+        header: &Header,
     ) -> Result<Option<Base>> {
         for name in repository.names().await?.iter().rev() {
             let manifest = match repository.manifest(name).await {
                 Ok(manifest) => manifest,
-                Err(Error::Damaged { .. }) => continue,
+                Err(Error::Corrupt { .. }) => continue,
                 Err(error) => return Err(error),
             };
-            let at = manifest.head.at;
-            let is_whole = manifest.gaps(Space::Txn).is_empty();
-            if manifest.head.is_compatible(head) && at < head.at && is_whole {
-                let hold = Hold::new(client.txn(), name, at);
-                let has_lapsed = AtomicBool::new(!hold.take(HELD_FOR_NEXT).await?);
+            let at = manifest.header.backup_ts;
+            let is_complete = manifest.gaps(Space::Txn).is_empty();
+            if manifest.header.is_compatible(header) && at < header.backup_ts && is_complete {
+                let safe_point = ServiceSafePoint::new(client.txn(), name, at);
+                let is_expired = AtomicBool::new(!safe_point.update(BASE_SAFE_POINT_TTL).await?);
                 let steps = steps(&manifest);
-                return Ok(Some(Base { head: manifest.head, steps, hold, has_lapsed }));
+                return Ok(Some(Base { header: manifest.header, steps, safe_point, is_expired }));
             }
         }
         Ok(None)
@@ -71,88 +71,94 @@ impl Base {
 
     /// Releases the base's service safe point, because the new backup is the next base. Returns the
     /// type of the new backup.
-    pub(super) async fn release(self) -> Extent {
-        self.hold.release().await;
-        let name = self.head.name();
-        if self.has_lapsed.into_inner() { Extent::Lapsed(name) } else { Extent::Since(name) }
+    pub(super) async fn release(self) -> BackupType {
+        self.safe_point.release().await;
+        let name = self.header.name();
+        if self.is_expired.into_inner() {
+            BackupType::BaseExpired(name)
+        } else {
+            BackupType::Incremental(name)
+        }
     }
 
     /// Backs up `range` incrementally. Returns false if GC has passed the base timestamp. The
     /// caller must then discard `chunks` and read the range in full.
-    pub(super) async fn take_over(
+    pub(super) async fn read_incremental(
         &self,
         run: &Run<'_>,
         range: &KeyRange,
-        pieces: &mut Pieces,
+        chunks: &mut ChunkWriter,
     ) -> Result<bool> {
-        if self.has_lapsed.load(Ordering::Relaxed) {
+        if self.is_expired.load(Ordering::Relaxed) {
             return Ok(false);
         }
         for step in within(&self.steps, Space::Txn, range) {
-            if !self.renew(run, step.piece.as_ref(), &step.range, pieces).await? {
-                run.read_pairs(step.range, pieces).await?;
+            if !self.merge_changes(run, step.chunk.as_ref(), &step.range, chunks).await? {
+                run.read_pairs(step.range, chunks).await?;
             }
         }
         // The GC safe point only advances. If it has not passed the base timestamp now, no
         // tombstones were collected during the read.
-        let is_held = self.hold.take(HELD_FOR_NEXT).await?;
-        if !is_held {
-            self.has_lapsed.store(true, Ordering::Relaxed);
+        let is_protected = self.safe_point.update(BASE_SAFE_POINT_TTL).await?;
+        if !is_protected {
+            self.is_expired.store(true, Ordering::Relaxed);
         }
-        Ok(is_held)
+        Ok(is_protected)
     }
 
     /// Backs up `range` from its base `chunk` and the writes since then. Returns false, without
     /// adding to `chunks`, if the range must be read in full.
-    async fn renew(
+    async fn merge_changes(
         &self,
         run: &Run<'_>,
-        piece: Option<&Piece>,
+        chunk: Option<&Chunk>,
         range: &KeyRange,
-        pieces: &mut Pieces,
+        chunks: &mut ChunkWriter,
     ) -> Result<bool> {
-        let Some(piece) = piece.filter(|piece| run.has(piece.id)) else {
+        let Some(chunk) = chunk.filter(|chunk| run.has_chunk(chunk.id)) else {
             return Ok(false);
         };
-        let found = written(run, range, self.head.at, piece.pairs).await?;
-        let Some((keys, others)) = found else { return Ok(false) };
-        if keys.is_empty() && others == piece.pairs {
-            let piece = Piece { start: range.start.clone(), ..piece.clone() };
-            pieces.add(run, piece, range.end.clone()).await?;
+        let found = changed_keys(run, range, self.header.backup_ts, chunk.pairs).await?;
+        let Some((keys, unchanged_count)) = found else { return Ok(false) };
+        if keys.is_empty() && unchanged_count == chunk.pairs {
+            let chunk = Chunk { start: range.start.clone(), ..chunk.clone() };
+            chunks.add(run, chunk, range.end.clone()).await?;
             return Ok(true);
         }
-        let mut stayed = match run.repository.pairs(piece).await {
+        let mut unchanged = match run.repository.pairs(chunk).await {
             Ok(pairs) => pairs,
-            Err(Error::Damaged { .. }) => return Ok(false),
+            Err(Error::Corrupt { .. }) => return Ok(false),
             Err(error) => return Err(error),
         };
-        stayed.retain(|pair| range.contains(&pair.key) && keys.binary_search(&pair.key).is_err());
+        unchanged
+            .retain(|pair| range.contains(&pair.key) && keys.binary_search(&pair.key).is_err());
         // Destroying a range or losing a region removes keys without leaving MVCC tombstones. A
         // count mismatch detects this.
-        if stayed.len() as u64 != others {
+        if unchanged.len() as u64 != unchanged_count {
             return Ok(false);
         }
-        let mut stayed = stayed.into_iter().peekable();
-        let (snapshot, mut left, mut limit) =
-            (run.client.txn().snapshot(run.head.at), &keys[..], FIRST);
-        while !left.is_empty() {
-            let (now, later) = left.split_at(limit.min(left.len()));
-            sleep(pieces.wait).await;
-            let found = insist(async || snapshot.batch_get(now.iter().cloned()).await).await?;
-            (left, limit) = (later, fitting(&found));
+        let mut unchanged = unchanged.into_iter().peekable();
+        let (snapshot, mut remaining, mut limit) =
+            (run.client.txn().snapshot(run.header.backup_ts), &keys[..], INITIAL_LIMIT);
+        while !remaining.is_empty() {
+            let (batch, rest) = remaining.split_at(limit.min(remaining.len()));
+            sleep(chunks.wait).await;
+            let found =
+                with_retries(async || snapshot.batch_get(batch.iter().cloned()).await).await?;
+            (remaining, limit) = (rest, limit_for(&found));
             let mut bytes = 0;
             for Pair { key, value } in found {
-                while let Some(old) = stayed.next_if(|old| old.key < key) {
-                    pieces.push(run, &old).await?;
+                while let Some(old) = unchanged.next_if(|old| old.key < key) {
+                    chunks.push(run, &old).await?;
                 }
-                let pair = LastingPair { key, value, expire_at_ms: None };
+                let pair = ExpiringPair { key, value, expire_at_ms: None };
                 bytes += encoded_len(&pair);
-                pieces.push(run, &pair).await?;
+                chunks.push(run, &pair).await?;
             }
-            pieces.wait = run.pass(bytes);
+            chunks.wait = run.throttle(bytes);
         }
-        for old in stayed {
-            pieces.push(run, &old).await?;
+        for old in unchanged {
+            chunks.push(run, &old).await?;
         }
         Ok(true)
     }
@@ -162,27 +168,27 @@ impl Base {
 ///
 /// Returns `None` if a store does not support the request, or if the scan passes `max_keys` changed
 /// keys and a full read is cheaper.
-async fn written(
+async fn changed_keys(
     run: &Run<'_>,
     range: &KeyRange,
     since: TimeStamp,
-    most: u64,
+    max_keys: u64,
 ) -> Result<Option<(Vec<Bytes>, u64)>> {
-    let (mut keys, mut others) = (Vec::new(), 0);
-    let (mut left, mut patience) = (range.clone(), Patience::new());
-    while keys.len() as u64 <= most {
-        match run.client.written(left.clone(), since, run.head.at).await {
+    let (mut keys, mut unchanged_count) = (Vec::new(), 0);
+    let (mut remaining, mut budget) = (range.clone(), RetryBudget::new());
+    while keys.len() as u64 <= max_keys {
+        match run.client.written_keys(remaining.clone(), since, run.header.backup_ts).await {
             Ok(part) => {
-                patience.renew();
+                budget.reset();
                 keys.extend(part.keys);
-                others += part.others;
-                if part.range.end == left.end {
-                    return Ok(Some((keys, others)));
+                unchanged_count += part.others;
+                if part.range.end == remaining.end {
+                    return Ok(Some((keys, unchanged_count)));
                 }
-                left.start = part.range.end;
+                remaining.start = part.range.end;
             }
             Err(error) if error.code() == Code::Unsupported => return Ok(None),
-            Err(error) => patience.wait(error).await?,
+            Err(error) => budget.wait(error).await?,
         }
     }
     Ok(None)

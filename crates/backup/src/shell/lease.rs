@@ -27,11 +27,11 @@ use tokio::{
 pub(super) const LEASE: Duration = Duration::from_secs(120);
 
 /// How often the owner renews a lease.
-const RENEWAL: Duration = Duration::from_secs(15);
+const RENEW_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The timeout for a request without a large body. It is short enough that a renewal that times out
 /// leaves time for the next one.
-pub(super) const REQUEST: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of attempts per request.
 const ATTEMPTS: usize = 3;
@@ -117,7 +117,7 @@ impl Lease {
         for (header, mode) in
             [("If-None-Match", PutMode::Create), ("If-Match", PutMode::Update(stale))]
         {
-            match retrying(REQUEST, || self.put(mode.clone())).await {
+            match retrying(REQUEST_TIMEOUT, || self.put(mode.clone())).await {
                 Ok(_) => return Ok(Some(header)),
                 Err(error) if is_conflict(&error) => {}
                 Err(error) => return Err(error),
@@ -126,13 +126,14 @@ impl Lease {
         Ok(None)
     }
 
-    /// Renews the lease in the background until another process takes it, and publishes each renewal in `renewed`.
-    pub(super) fn keep(self, mut held: Held, renewed: Renewed) -> Renewing {
+    /// Renews the lease in the background until another process takes it, and publishes each
+    /// renewal in `renewed`.
+    pub(super) fn keep_alive(self, mut held: Held, renewed: Renewed) -> Renewing {
         let publish = move |sent| *renewed.lock().expect("mutex poisoned") = sent;
         publish(Some(held.sent));
         let task = tokio::spawn(async move {
             loop {
-                sleep(RENEWAL).await;
+                sleep(RENEW_INTERVAL).await;
                 held = match self.write(PutMode::Update(held.version.clone())).await {
                     Ok(next) => next,
                     Err(_) => match self.read_own().await {
@@ -149,10 +150,13 @@ impl Lease {
 
     /// Makes a single attempt to write the lease object, with the timeout [`REQUEST_TIMEOUT`].
     async fn write(&self, mode: PutMode) -> Result<Held> {
-        timeout(REQUEST, self.put(mode)).await.unwrap_or_else(|_| Err(timed_out(REQUEST)))
+        timeout(REQUEST_TIMEOUT, self.put(mode))
+            .await
+            .unwrap_or_else(|_| Err(timed_out(REQUEST_TIMEOUT)))
     }
 
-    /// Writes the token and the time. The time changes the object's ETag, which shows watchers that the owner is alive.
+    /// Writes the token and the time. The time changes the object's ETag, which shows watchers that
+    /// the owner is alive.
     async fn put(&self, mode: PutMode) -> Result<Held> {
         let sent = Instant::now();
         let text = format!("{}{}\n", self.token, (sent - self.epoch).as_millis());
@@ -162,7 +166,7 @@ impl Lease {
 
     /// Reads the lease object. Returns `None` if it is missing or has another owner.
     async fn read_own(&self) -> Result<Option<Held>> {
-        let read = retrying(REQUEST, || async {
+        let read = retrying(REQUEST_TIMEOUT, || async {
             let found = self.store.get(&self.path).await?;
             let meta = found.meta.clone();
             Ok((UpdateVersion { e_tag: meta.e_tag, version: meta.version }, found.bytes().await?))
@@ -182,7 +186,7 @@ impl Lease {
 pub(super) async fn watch(store: &dyn ObjectStore, path: &Path) -> Result<Watched> {
     let mut first = None;
     loop {
-        let now = match retrying(REQUEST, || store.head(path)).await {
+        let now = match retrying(REQUEST_TIMEOUT, || store.head(path)).await {
             Err(StoreError::NotFound { .. }) => return Ok(Watched::Released),
             now => now?,
         };
@@ -196,7 +200,7 @@ pub(super) async fn watch(store: &dyn ObjectStore, path: &Path) -> Result<Watche
                 version: now.version,
             }));
         }
-        sleep(RENEWAL / 3).await;
+        sleep(RENEW_INTERVAL / 3).await;
     }
 }
 

@@ -5,36 +5,36 @@
 
 mod backup;
 mod base;
-mod hold;
 mod lease;
 mod objects;
 mod pairs;
-mod patience;
 mod prune;
 mod repository;
 mod restore;
+mod retry;
 mod s3;
+mod safe_point;
+mod scan;
 mod storage;
 #[cfg(test)]
 mod tests;
 mod verify;
-mod walk;
 mod write;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use client::{Client, ClusterState};
 
-pub use backup::{BackupDone, BackupOptions, back_up};
-pub use base::Extent;
-pub use objects::Objects;
-pub use pairs::Pairs;
-pub use prune::{Pruned, prune};
+pub use backup::{BackupOptions, BackupSummary, back_up};
+pub use base::BackupType;
+pub use objects::ObjectStorage;
+pub use pairs::PairReader;
+pub use prune::{PruneSummary, prune};
 pub use repository::{Candidates, Repository};
-pub use restore::{OnConflict, RestoreDone, RestoreOptions, restore};
+pub use restore::{OnConflict, RestoreOptions, RestoreSummary, restore};
 pub use s3::SCHEME as S3_SCHEME;
-pub use storage::{Folder, Pin, Storage};
-pub use verify::{Damage, Verified, verify};
+pub use storage::{LocalStorage, Pin, Storage};
+pub use verify::{Corruption, VerifySummary, verify};
 pub use write::write;
 
 /// Returns the cluster state, and a client that can address all keyspaces.
@@ -59,15 +59,15 @@ impl Progress {
         (read(&self.done), read(&self.steps), read(&self.bytes))
     }
 
-    fn expect(&self, steps: usize) {
+    fn add_steps(&self, steps: usize) {
         self.steps.fetch_add(steps as u64, Ordering::Relaxed);
     }
 
-    fn step(&self) {
+    fn finish_step(&self) {
         self.done.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn moved(&self, bytes: u64) {
+    fn add_bytes(&self, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }

@@ -17,22 +17,22 @@ use types::Bytes;
 
 use super::{
     Pin, Storage,
-    lease::{LEASE, Lease, REQUEST, Renewed, Watched, retrying, watch},
+    lease::{LEASE, Lease, REQUEST_TIMEOUT, Renewed, Watched, retrying, watch},
 };
 use crate::{Error, Result};
 
 /// How long after a renewal the writer may start a write.
-const OWNED: Duration = Duration::from_secs(60);
+const WRITE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The timeout for one write attempt.
-const WRITE: Duration = LEASE.saturating_sub(OWNED);
+const WRITE_TIMEOUT: Duration = LEASE.saturating_sub(WRITE_WINDOW);
 
 const LOCK: &str = "LOCK";
 const READERS: &str = "readers";
 
 /// Backup storage under one prefix of an object store.
 #[derive(Debug)]
-pub struct Objects {
+pub struct ObjectStorage {
     name: String,
     store: Arc<dyn ObjectStore>,
     prefix: Path,
@@ -40,23 +40,24 @@ pub struct Objects {
     renewed: Renewed,
 }
 
-impl Objects {
+impl ObjectStorage {
     /// Creates a storage for the objects under `prefix` in `store`. `name` identifies it in
     /// messages.
-    pub fn new(name: String, store: Arc<dyn ObjectStore>, prefix: Path) -> Objects {
-        Objects { name, store, prefix, renewed: Arc::default() }
+    pub fn new(name: String, store: Arc<dyn ObjectStore>, prefix: Path) -> ObjectStorage {
+        ObjectStorage { name, store, prefix, renewed: Arc::default() }
     }
 
     fn path(&self, name: &str) -> Path {
         self.prefix.parts().chain(Path::from(name).parts()).collect()
     }
 
-    fn failed(&self, name: &str, reason: impl ToString) -> Error {
+    fn storage_error(&self, name: &str, reason: impl ToString) -> Error {
         let text = reason.to_string();
         // The error text ends with the server's XML response, after verbose request details. Report
         // only the `Message` element.
-        let said = text.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
-        let reason = said.map_or(&*text, |(said, _)| said).to_owned();
+        let message =
+            text.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
+        let reason = message.map_or(&*text, |(message, _)| message).to_owned();
         Error::Storage { name: format!("{}/{name}", self.name), reason }
     }
 
@@ -67,15 +68,17 @@ impl Objects {
     {
         let written = retrying(limit, || async {
             let renewed = *self.renewed.lock().expect("mutex poisoned");
-            if renewed.is_none_or(|since| OWNED <= since.elapsed()) {
+            if renewed.is_none_or(|since| WRITE_WINDOW <= since.elapsed()) {
                 return Ok(false);
             }
             request().await.map(|_| true)
         });
         match written.await {
             Ok(true) => Ok(()),
-            Ok(false) => Err(self.failed(name, "this process has lost the repository's lock")),
-            Err(error) => Err(self.failed(name, error)),
+            Ok(false) => {
+                Err(self.storage_error(name, "this process has lost the repository's lock"))
+            }
+            Err(error) => Err(self.storage_error(name, error)),
         }
     }
 
@@ -93,7 +96,7 @@ fn pin_prefix(name: &str) -> String {
     format!("{READERS}/{}.", name.replace('/', "."))
 }
 
-impl Storage for Objects {
+impl Storage for ObjectStorage {
     fn name(&self) -> String {
         self.name.clone()
     }
@@ -101,7 +104,7 @@ impl Storage for Objects {
     fn put<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<()>> {
         async move {
             let (path, payload) = (self.path(name), PutPayload::from(bytes));
-            self.write(name, WRITE, || self.store.put(&path, payload.clone())).await
+            self.write(name, WRITE_TIMEOUT, || self.store.put(&path, payload.clone())).await
         }
         .boxed()
     }
@@ -112,20 +115,20 @@ impl Storage for Objects {
             match read.await {
                 Ok(bytes) => Ok(Some(bytes)),
                 Err(StoreError::NotFound { .. }) => Ok(None),
-                Err(error) => Err(self.failed(name, error)),
+                Err(error) => Err(self.storage_error(name, error)),
             }
         }
         .boxed()
     }
 
-    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+    fn list<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
         async move {
-            let path = self.path(folder);
+            let path = self.path(dir);
             // The client library resumes an interrupted download, but not an interrupted listing,
             // so retry once.
             let list = || self.store.list_with_delimiter(Some(&path));
             let listed = list().or_else(|_| list()).await;
-            let objects = listed.map_err(|error| self.failed(folder, error))?.objects;
+            let objects = listed.map_err(|error| self.storage_error(dir, error))?.objects;
             // Deeper objects belong to a nested repository. Some servers ignore the delimiter.
             let child = |object: &ObjectMeta| {
                 let mut parts = object.location.prefix_match(&path)?;
@@ -146,7 +149,7 @@ impl Storage for Objects {
                     removed => removed,
                 }
             };
-            self.write(name, REQUEST, removed).await
+            self.write(name, REQUEST_TIMEOUT, removed).await
         }
         .boxed()
     }
@@ -156,9 +159,9 @@ impl Storage for Objects {
             let name = format!("{}{:016x}", pin_prefix(name), Rng::from_entropy().u64());
             let (store, path) = (Arc::clone(&self.store), self.path(&name));
             let lease = Lease::new(Arc::clone(&store), path.clone());
-            let held = lease.acquire().await.map_err(|error| self.failed(&name, error))?;
+            let held = lease.acquire().await.map_err(|error| self.storage_error(&name, error))?;
             let held = held.ok_or_else(|| Error::InUse(self.name.clone()))?;
-            let renewing = lease.keep(held, Renewed::default());
+            let renewing = lease.keep_alive(held, Renewed::default());
             Ok(Pin::new(async move {
                 drop(renewing);
                 // If the delete fails, a later prune removes the abandoned lease.
@@ -172,7 +175,7 @@ impl Storage for Objects {
         async move {
             for pin in self.pins(name).await? {
                 let watched = watch(&*self.store, &self.path(&pin)).await;
-                match watched.map_err(|error| self.failed(&pin, error))? {
+                match watched.map_err(|error| self.storage_error(&pin, error))? {
                     Watched::Renewed => return Ok(false),
                     Watched::Released => {}
                     Watched::Abandoned(_) => self.remove(&pin).await?,
@@ -180,7 +183,8 @@ impl Storage for Objects {
             }
             let Some(contents) = self.get(name).await? else { return Ok(true) };
             self.remove(name).await?;
-            // A reader pins first and then checks the file. If it saw the file, this listing sees its pin.
+            // A reader pins first and then checks the file. If it saw the file, this listing sees
+            // its pin.
             if self.pins(name).await?.is_empty() {
                 return Ok(true);
             }
@@ -193,12 +197,14 @@ impl Storage for Objects {
         async move {
             let path = self.path(LOCK);
             let lease = Lease::new(Arc::clone(&self.store), path.clone());
-            let held = lease.acquire().await.map_err(|error| self.failed(LOCK, error))?;
+            let held = lease.acquire().await.map_err(|error| self.storage_error(LOCK, error))?;
             let held = held.ok_or_else(|| Error::InUse(self.name.clone()))?;
             let error = match lease.ignored_condition().await {
-                Ok(None) => return Ok(FileLock::new(lease.keep(held, Arc::clone(&self.renewed)))),
+                Ok(None) => {
+                    return Ok(FileLock::new(lease.keep_alive(held, Arc::clone(&self.renewed))));
+                }
                 Ok(Some(header)) => Error::Unconditional { name: self.name.clone(), header },
-                Err(error) => self.failed(LOCK, error),
+                Err(error) => self.storage_error(LOCK, error),
             };
             // If the delete fails, the next writer takes over the lock when the lease expires.
             let _ = self.store.delete(&path).await;
@@ -227,16 +233,16 @@ mod tests {
     use super::*;
 
     /// Returns two handles on the same storage, which stand in for two processes.
-    fn two() -> [Objects; 2] {
+    fn two_handles() -> [ObjectStorage; 2] {
         let store: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
         [(); 2].map(|()| {
-            Objects::new("s3://b/p".to_owned(), Arc::clone(&store), Path::from("some/prefix"))
+            ObjectStorage::new("s3://b/p".to_owned(), Arc::clone(&store), Path::from("some/prefix"))
         })
     }
 
     #[tokio::test(start_paused = true)]
-    async fn files_are_objects_below_the_prefix() {
-        let [a, _] = two();
+    async fn files_are_objects_under_prefix() {
+        let [a, _] = two_handles();
         let lock = a.lock().await.unwrap();
         a.put("pieces/1", b"one".to_vec()).await.unwrap();
         a.put("pieces/2", Vec::new()).await.unwrap();
@@ -250,12 +256,15 @@ mod tests {
         let all: Vec<String> = all.try_collect().await.unwrap();
         assert_eq!(all, ["some/prefix/LOCK", "some/prefix/backups/1", "some/prefix/pieces/2"]);
         a.unlock(lock).await;
-        assert!(a.put("pieces/3", Vec::new()).await.is_err(), "a write without the lock should fail");
+        assert!(
+            a.put("pieces/3", Vec::new()).await.is_err(),
+            "a write without the lock should fail"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pin_protects_a_file_until_it_is_released_or_its_reader_dies() {
-        let [writer, reader] = two();
+    async fn pin_protects_file_until_released_or_abandoned() {
+        let [writer, reader] = two_handles();
         let _lock = writer.lock().await.unwrap();
         for name in ["backups/1", "backups/2", "backups/11"] {
             writer.put(name, b"manifest".to_vec()).await.unwrap();
@@ -273,8 +282,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_writes_at_a_time_however_long_it_takes() {
-        let [a, b] = two();
+    async fn renewed_lock_excludes_other_writers() {
+        let [a, b] = two_handles();
         let lock = a.lock().await.unwrap();
         sleep(10 * LEASE).await;
         assert_eq!(b.lock().await.unwrap_err(), Error::InUse("s3://b/p".to_owned()));
@@ -287,25 +296,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_right_of_a_dead_process_ends_and_it_knows_before_others_do() {
-        let [a, b] = two();
+    async fn stale_writer_stops_before_lock_takeover() {
+        let [a, b] = two_handles();
         drop(a.lock().await.unwrap());
         a.put("backups/1", Vec::new()).await.unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         let next = async {
             let lock = b.lock().await.unwrap();
-            (lock, began.elapsed())
+            (lock, started.elapsed())
         };
         let last = async {
             let mut last = Duration::ZERO;
             while a.put("backups/1", Vec::new()).await.is_ok() {
-                last = began.elapsed();
+                last = started.elapsed();
                 sleep(Duration::from_secs(1)).await;
             }
             last
         };
         let ((_lock, taken), last) = tokio::join!(next, last);
-        assert!(last + WRITE < taken, "the last write started at {last:?}, too close to the takeover at {taken:?}");
+        assert!(
+            last + WRITE_TIMEOUT < taken,
+            "the last write started at {last:?}, too close to the takeover at {taken:?}"
+        );
         b.put("backups/2", Vec::new()).await.unwrap();
     }
 }

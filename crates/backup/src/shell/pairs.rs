@@ -1,21 +1,21 @@
 //! Streams the pairs of a key range in order, for export.
 
-use client::{Client, LastingPair, RawExport};
+use client::{Client, ExpiringPair, RawExport};
 use types::{Cf, KeyRange};
 
 use super::{
-    patience::Patience,
-    walk::{Source, Walk},
+    retry::RetryBudget,
+    scan::{Scanner, Source},
 };
 use crate::{Error, Result, Space};
 
 /// A reader that returns the pairs of a key range in batches.
 #[derive(Debug)]
-pub struct Pairs(Kind);
+pub struct PairReader(Kind);
 
 #[derive(Debug)]
 enum Kind {
-    Txn(Box<Walk>),
+    Txn(Box<Scanner>),
     Raw(Box<Raw>),
 }
 
@@ -23,31 +23,31 @@ enum Kind {
 struct Raw {
     client: Client,
     cf: Cf,
-    left: KeyRange,
-    is_over: bool,
+    remaining: KeyRange,
+    is_done: bool,
     region: Option<RawExport>,
-    patience: Patience,
+    budget: RetryBudget,
 }
 
-impl Pairs {
+impl PairReader {
     /// Starts reading `range`. Transactional data is read at the current timestamp. Raw data is
     /// read region by region.
     ///
     /// # Errors
     /// Returns an error if a timestamp cannot be fetched from the scheduler.
-    pub async fn new(client: &Client, space: Space, range: KeyRange) -> Result<Pairs> {
-        Ok(Pairs(match space {
+    pub async fn new(client: &Client, space: Space, range: KeyRange) -> Result<PairReader> {
+        Ok(PairReader(match space {
             Space::Txn => {
                 let at = client.timestamp().await?;
-                Kind::Txn(Box::new(Walk::new(Source::new(client, space, at), range)))
+                Kind::Txn(Box::new(Scanner::new(Source::new(client, space, at), range)))
             }
             Space::Raw(cf) => Kind::Raw(Box::new(Raw {
                 client: client.clone(),
                 cf,
-                left: range,
-                is_over: false,
+                remaining: range,
+                is_done: false,
                 region: None,
-                patience: Patience::new(),
+                budget: RetryBudget::new(),
             })),
         }))
     }
@@ -56,15 +56,15 @@ impl Pairs {
     ///
     /// # Errors
     /// Returns an error if the cluster rejects the read or retries are exhausted.
-    pub async fn next(&mut self) -> Result<Option<Vec<LastingPair>>> {
+    pub async fn next(&mut self) -> Result<Option<Vec<ExpiringPair>>> {
         match &mut self.0 {
-            Kind::Txn(walk) => Ok(walk.next().await?.map(|page| {
-                let lasting = |pair: client::Pair| LastingPair {
+            Kind::Txn(scanner) => Ok(scanner.next().await?.map(|page| {
+                let without_ttl = |pair: client::Pair| ExpiringPair {
                     key: pair.key,
                     value: pair.value,
                     expire_at_ms: None,
                 };
-                page.pairs.into_iter().map(lasting).collect()
+                page.pairs.into_iter().map(without_ttl).collect()
             })),
             Kind::Raw(raw) => raw.next().await,
         }
@@ -72,11 +72,11 @@ impl Pairs {
 }
 
 impl Raw {
-    async fn next(&mut self) -> Result<Option<Vec<LastingPair>>> {
-        while !self.is_over && !self.left.is_empty() {
-            match self.part().await {
+    async fn next(&mut self) -> Result<Option<Vec<ExpiringPair>>> {
+        while !self.is_done && !self.remaining.is_empty() {
+            match self.read_batch().await {
                 Ok(Some(pairs)) => {
-                    self.patience.renew();
+                    self.budget.reset();
                     return Ok(Some(pairs));
                 }
                 Ok(None) => {}
@@ -84,7 +84,7 @@ impl Raw {
                 // newer snapshot.
                 Err(Error::Cluster(error)) => {
                     self.region = None;
-                    self.patience.wait(error).await?;
+                    self.budget.wait(error).await?;
                 }
                 Err(error) => return Err(error),
             }
@@ -94,23 +94,23 @@ impl Raw {
 
     /// Reads the next batch of the region export. Returns `None` if the batch belongs to another
     /// column family or the region is exhausted.
-    async fn part(&mut self) -> Result<Option<Vec<LastingPair>>> {
+    async fn read_batch(&mut self) -> Result<Option<Vec<ExpiringPair>>> {
         let region = match &mut self.region {
             Some(region) => region,
-            none => none.insert(self.client.export_raw(self.left.clone()).await?),
+            none => none.insert(self.client.export_raw(self.remaining.clone()).await?),
         };
         match region.next().await? {
             Some((cf, pairs)) if cf == self.cf => {
                 if let Some(last) = pairs.last() {
-                    self.left.start = [&last.key[..], &[0]].concat().into();
+                    self.remaining.start = [&last.key[..], &[0]].concat().into();
                 }
                 Ok(Some(pairs))
             }
             Some(_) => Ok(None),
             None => {
                 let end = region.range().end.clone();
-                self.is_over = end == self.left.end;
-                self.left.start = end;
+                self.is_done = end == self.remaining.end;
+                self.remaining.start = end;
                 self.region = None;
                 Ok(None)
             }

@@ -13,13 +13,13 @@ use crate::{
 
 /// The summary of a prune.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pruned {
+pub struct PruneSummary {
     /// The names of the removed backups.
     pub backups: Vec<String>,
     /// The number of removed chunks.
-    pub pieces: usize,
+    pub chunks: usize,
     /// The number of remaining backups.
-    pub left: usize,
+    pub remaining: usize,
     /// The expired backups that were kept because a restore or verify is reading them.
     pub in_use: Vec<String>,
     /// The clusters that still have a backup, ordered by their latest backup, newest first.
@@ -36,37 +36,37 @@ pub async fn prune(
     repository: &Repository,
     keep: Duration,
     forgotten: &[ClusterId],
-) -> Result<Pruned> {
-    repository.alone(remove(repository, keep, forgotten)).await
+) -> Result<PruneSummary> {
+    repository.with_lock(prune_locked(repository, keep, forgotten)).await
 }
 
-async fn remove(
+async fn prune_locked(
     repository: &Repository,
     keep: Duration,
     forgotten: &[ClusterId],
-) -> Result<Pruned> {
+) -> Result<PruneSummary> {
     let oldest = RealClock::new().wall().saturating_sub(keep);
     let oldest_ms = u64::try_from(oldest.as_millis()).unwrap_or(u64::MAX);
     let mut backups: Vec<Manifest> = Vec::new();
     for name in repository.names().await? {
         backups.push(repository.manifest(&name).await?);
     }
-    let (mut begun, mut left_behind) = (Vec::new(), Vec::new());
-    for note in repository.unfinished(None).await? {
-        match oldest_ms <= note.manifest.head.at.physical_ms() {
-            true => begun.push(note.manifest),
-            false => left_behind.push(note.manifest.head.name()),
+    let (mut resumable, mut abandoned) = (Vec::new(), Vec::new());
+    for checkpoint in repository.checkpoints(None).await? {
+        match oldest_ms <= checkpoint.manifest.header.backup_ts.physical_ms() {
+            true => resumable.push(checkpoint.manifest),
+            false => abandoned.push(checkpoint.manifest.header.name()),
         }
     }
-    left_behind.dedup();
-    for name in &left_behind {
-        repository.remove_unfinished(name).await?;
+    abandoned.dedup();
+    for name in &abandoned {
+        repository.remove_checkpoints(name).await?;
     }
     // Remove manifests before chunks, so that a crash in between cannot leave a backup with missing
     // chunks.
-    let mut pruned = Pruned::default();
+    let mut pruned = PruneSummary::default();
     for backup in expired(&backups, oldest_ms, forgotten) {
-        let name = backup.head.name();
+        let name = backup.header.name();
         if repository.remove_manifest(&name).await? {
             pruned.backups.push(name);
         } else {
@@ -74,15 +74,15 @@ async fn remove(
         }
     }
     // The removed names are sorted, because `backups` is.
-    backups.retain(|backup| pruned.backups.binary_search(&backup.head.name()).is_err());
-    for id in unreferenced(repository.pieces().await?, backups.iter().chain(&begun)) {
-        repository.remove_piece(id).await?;
-        pruned.pieces += 1;
+    backups.retain(|backup| pruned.backups.binary_search(&backup.header.name()).is_err());
+    for id in unreferenced(repository.chunks().await?, backups.iter().chain(&resumable)) {
+        repository.remove_chunk(id).await?;
+        pruned.chunks += 1;
     }
-    for cluster in backups.iter().rev().map(|backup| backup.head.cluster) {
+    for cluster in backups.iter().rev().map(|backup| backup.header.cluster) {
         if !pruned.clusters.contains(&cluster) {
             pruned.clusters.push(cluster);
         }
     }
-    Ok(Pruned { left: backups.len(), ..pruned })
+    Ok(PruneSummary { remaining: backups.len(), ..pruned })
 }

@@ -1,19 +1,20 @@
-//! The layout of manifests, chunks and checkpoints in backup storage. See docs/backup-format.md.
+//! The layout of manifests, chunks and checkpoints in backup storage. See
+//! docs/internals/backup-format.md.
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use client::LastingPair;
+use client::ExpiringPair;
 use types::{ClusterId, codec::DecodeError};
 
 use super::Storage;
-use crate::{Error, Manifest, Piece, PieceId, Result};
+use crate::{Chunk, ChunkId, Error, Manifest, Result};
 
 const BACKUPS: &str = "backups";
-const PIECES: &str = "pieces";
+const CHUNKS: &str = "pieces";
 const UNFINISHED: &str = "unfinished";
 
 /// The subdirectories of a repository.
-pub(super) const FOLDERS: [&str; 3] = [BACKUPS, PIECES, UNFINISHED];
+pub(super) const SUBDIRS: [&str; 3] = [BACKUPS, CHUNKS, UNFINISHED];
 
 /// The backups in one storage location. Clones share the same storage.
 #[derive(Clone, Debug)]
@@ -27,13 +28,14 @@ pub struct Repository {
 pub struct Candidates {
     /// The newest readable backup of each cluster, newest first.
     pub newest: Vec<Manifest>,
-    /// The name and error of the newest backup whose manifest is unreadable. Its cluster is unknown.
+    /// The name and error of the newest backup whose manifest is unreadable. Its cluster is
+    /// unknown.
     pub unreadable: Option<(String, Error)>,
 }
 
 /// A checkpoint, which records completed sections of a running or interrupted backup.
 #[derive(Clone, Debug)]
-pub(super) struct Unfinished {
+pub(super) struct Checkpoint {
     /// The checkpoint's file name.
     pub(super) name: String,
     /// The backup's header and the completed sections.
@@ -47,7 +49,7 @@ impl Repository {
     }
 
     /// Runs `work` while holding the repository's write lock.
-    pub(super) async fn alone<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(super) async fn with_lock<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let lock = self.storage.lock().await?;
         let done = work.await;
         self.storage.unlock(lock).await;
@@ -58,7 +60,7 @@ impl Repository {
     ///
     /// A reader that cannot pin the backup, such as one with read-only S3 credentials, runs
     /// unprotected.
-    pub(super) async fn pinned<T>(
+    pub(super) async fn with_pin<T>(
         &self,
         name: &str,
         work: impl Future<Output = Result<T>>,
@@ -72,7 +74,7 @@ impl Repository {
         let done = async {
             check().await?;
             match work.await {
-                Err(corrupt @ Error::Damaged { .. }) => check().await.and(Err(corrupt)),
+                Err(corrupt @ Error::Corrupt { .. }) => check().await.and(Err(corrupt)),
                 done => done,
             }
         };
@@ -99,13 +101,13 @@ impl Repository {
     ///
     /// # Errors
     /// Returns [`Error::NotFound`] if no backup matches.
-    pub async fn find(&self, wanted: Option<&str>) -> Result<String> {
+    pub async fn find(&self, prefix: Option<&str>) -> Result<String> {
         let found =
-            self.names().await?.into_iter().rfind(|name| name.starts_with(wanted.unwrap_or("")));
+            self.names().await?.into_iter().rfind(|name| name.starts_with(prefix.unwrap_or("")));
         found.ok_or_else(|| {
             let storage = self.storage.name();
-            Error::NotFound(match wanted {
-                Some(wanted) => format!("no backup matching {wanted} found in {storage}"),
+            Error::NotFound(match prefix {
+                Some(prefix) => format!("no backup matching {prefix} found in {storage}"),
                 None => format!("no backup found in {storage}"),
             })
         })
@@ -115,21 +117,24 @@ impl Repository {
     ///
     /// # Errors
     /// Returns an error if no backup matches or the storage cannot be read.
-    pub async fn candidates(&self, wanted: Option<&str>) -> Result<Candidates> {
-        self.find(wanted).await?;
+    pub async fn candidates(&self, prefix: Option<&str>) -> Result<Candidates> {
+        self.find(prefix).await?;
         let mut found = Candidates::default();
         let names = self.names().await?.into_iter().rev();
-        for name in names.filter(|name| name.starts_with(wanted.unwrap_or(""))) {
+        for name in names.filter(|name| name.starts_with(prefix.unwrap_or(""))) {
             match self.manifest(&name).await {
                 Ok(manifest) => {
-                    if found.newest.iter().all(|newer| newer.head.cluster != manifest.head.cluster)
+                    if found
+                        .newest
+                        .iter()
+                        .all(|newer| newer.header.cluster != manifest.header.cluster)
                     {
                         found.newest.push(manifest);
                     }
                 }
                 // A concurrent prune has removed the backup.
                 Err(Error::NotFound(_)) => {}
-                Err(error @ (Error::Damaged { .. } | Error::Newer { .. })) => {
+                Err(error @ (Error::Corrupt { .. } | Error::Newer { .. })) => {
                     found.unreadable.get_or_insert((name, error));
                 }
                 Err(error) => return Err(error),
@@ -148,16 +153,16 @@ impl Repository {
         let file = file.ok_or_else(|| Error::NotFound(format!("manifest {path} not found")))?;
         let manifest =
             Manifest::decode(&file).map_err(|error| Error::undecodable(path.clone(), error))?;
-        if manifest.head.name() == name {
+        if manifest.header.name() == name {
             Ok(manifest)
         } else {
-            let what = format!("the manifest belongs to backup {}", manifest.head.name());
-            Err(Error::Damaged { name: path, what })
+            let what = format!("the manifest belongs to backup {}", manifest.header.name());
+            Err(Error::Corrupt { name: path, detail: what })
         }
     }
 
     pub(super) async fn put_manifest(&self, manifest: &Manifest) -> Result<()> {
-        let name = format!("{BACKUPS}/{}", manifest.head.name());
+        let name = format!("{BACKUPS}/{}", manifest.header.name());
         self.storage.put(&name, manifest.encode()).await
     }
 
@@ -168,8 +173,8 @@ impl Repository {
     }
 
     /// Lists the ids of all stored chunks, without verifying their contents.
-    pub(super) async fn pieces(&self) -> Result<BTreeSet<PieceId>> {
-        let names = self.storage.list(PIECES).await?;
+    pub(super) async fn chunks(&self) -> Result<BTreeSet<ChunkId>> {
+        let names = self.storage.list(CHUNKS).await?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
@@ -177,32 +182,32 @@ impl Repository {
     ///
     /// # Errors
     /// Returns an error if the chunk is missing, corrupt, or was written by a newer version.
-    pub async fn pairs(&self, piece: &Piece) -> Result<Vec<LastingPair>> {
-        let name = piece_name(piece.id);
+    pub async fn pairs(&self, chunk: &Chunk) -> Result<Vec<ExpiringPair>> {
+        let name = chunk_name(chunk.id);
         let Some(file) = self.storage.get(&name).await? else {
-            return Err(Error::Damaged { name, what: "the file is missing".to_owned() });
+            return Err(Error::Corrupt { name, detail: "the file is missing".to_owned() });
         };
-        let piece = piece.clone();
-        let decoded = tokio::task::spawn_blocking(move || piece.decode(&file)).await;
+        let chunk = chunk.clone();
+        let decoded = tokio::task::spawn_blocking(move || chunk.decode(&file)).await;
         let decoded = decoded.unwrap_or(Err(DecodeError::Invalid("chunk")));
         decoded.map_err(|error| Error::undecodable(name, error))
     }
 
-    pub(super) async fn put_piece(&self, id: PieceId, file: Vec<u8>) -> Result<()> {
-        self.storage.put(&piece_name(id), file).await
+    pub(super) async fn put_chunk(&self, id: ChunkId, file: Vec<u8>) -> Result<()> {
+        self.storage.put(&chunk_name(id), file).await
     }
 
-    pub(super) async fn remove_piece(&self, id: PieceId) -> Result<()> {
-        self.storage.remove(&piece_name(id)).await
+    pub(super) async fn remove_chunk(&self, id: ChunkId) -> Result<()> {
+        self.storage.remove(&chunk_name(id)).await
     }
 
     /// Reads the checkpoints of unfinished backups, optionally for one cluster only. A corrupt
     /// checkpoint is skipped, so its sections are backed up again.
-    pub(super) async fn unfinished(&self, of: Option<ClusterId>) -> Result<Vec<Unfinished>> {
+    pub(super) async fn checkpoints(&self, of: Option<ClusterId>) -> Result<Vec<Checkpoint>> {
         let mut found = Vec::new();
-        let is_note =
+        let is_checkpoint =
             |name: &String| name.split_once('.').is_some_and(|(of, _)| is_backup_name(of));
-        for name in self.storage.list(UNFINISHED).await?.into_iter().filter(is_note) {
+        for name in self.storage.list(UNFINISHED).await?.into_iter().filter(is_checkpoint) {
             let Some(file) = self.storage.get(&format!("{UNFINISHED}/{name}")).await? else {
                 continue;
             };
@@ -211,28 +216,28 @@ impl Repository {
                 Err(error) if error.is_newer() => return Err(Error::undecodable(name, error)),
                 Err(_) => continue,
             };
-            if of.is_none_or(|cluster| cluster == manifest.head.cluster) {
-                found.push(Unfinished { name, manifest });
+            if of.is_none_or(|cluster| cluster == manifest.header.cluster) {
+                found.push(Checkpoint { name, manifest });
             }
         }
         Ok(found)
     }
 
     /// Writes a checkpoint. `number` must be unique within the backup.
-    pub(super) async fn put_unfinished(&self, part: &Manifest, number: usize) -> Result<()> {
-        let name = format!("{UNFINISHED}/{}.{number}", part.head.name());
+    pub(super) async fn put_checkpoint(&self, part: &Manifest, number: usize) -> Result<()> {
+        let name = format!("{UNFINISHED}/{}.{number}", part.header.name());
         self.storage.put(&name, part.encode()).await
     }
 
-    pub(super) async fn remove_note(&self, name: &str) -> Result<()> {
+    pub(super) async fn remove_checkpoint(&self, name: &str) -> Result<()> {
         self.storage.remove(&format!("{UNFINISHED}/{name}")).await
     }
 
     /// Removes all checkpoints of the named backup.
-    pub(super) async fn remove_unfinished(&self, backup: &str) -> Result<()> {
+    pub(super) async fn remove_checkpoints(&self, backup: &str) -> Result<()> {
         for name in self.storage.list(UNFINISHED).await? {
             if name.split_once('.').is_some_and(|(of, _)| of == backup) {
-                self.remove_note(&name).await?;
+                self.remove_checkpoint(&name).await?;
             }
         }
         Ok(())
@@ -246,6 +251,6 @@ fn is_backup_name(name: &str) -> bool {
     name.split('-').map(digits).eq([Some(8), Some(6), Some(3)])
 }
 
-fn piece_name(id: PieceId) -> String {
-    format!("{PIECES}/{id}")
+fn chunk_name(id: ChunkId) -> String {
+    format!("{CHUNKS}/{id}")
 }

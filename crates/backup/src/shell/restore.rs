@@ -6,15 +6,15 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use client::{Client, ClusterState, LastingPair, Pair};
+use client::{Client, ClusterState, ExpiringPair, Pair};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
 use types::{ApiMode, Bytes, Code, KeyMode, KeyRange, key::display};
 
 use super::{
     Progress, Repository,
-    patience::insist,
-    walk::{Source, Walk},
+    retry::with_retries,
+    scan::{Scanner, Source},
     whole_cluster,
     write::{write, write_missing},
 };
@@ -53,7 +53,7 @@ pub enum OnConflict {
 
 /// The summary of a completed restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RestoreDone {
+pub struct RestoreSummary {
     /// The number of pairs written. Pairs that already matched the backup and have no TTL are
     /// skipped.
     pub written: u64,
@@ -77,9 +77,9 @@ pub async fn restore(
     manifest: &Manifest,
     options: &RestoreOptions,
     progress: &Progress,
-) -> Result<RestoreDone> {
+) -> Result<RestoreSummary> {
     let work = restore_pinned(client, repository, manifest, options, progress);
-    repository.pinned(&manifest.head.name(), work).await
+    repository.with_pin(&manifest.header.name(), work).await
 }
 
 async fn restore_pinned(
@@ -88,7 +88,7 @@ async fn restore_pinned(
     manifest: &Manifest,
     options: &RestoreOptions,
     progress: &Progress,
-) -> Result<RestoreDone> {
+) -> Result<RestoreSummary> {
     let (state, client) = &whole_cluster(client).await?;
     let keyspaces = match state.api_mode {
         ApiMode::V2 => Some(client.keyspaces().await?),
@@ -112,26 +112,26 @@ async fn restore_pinned(
         tasks.extend(select(&steps, *kind, source).into_iter().map(|step| (step, target)));
     }
     if options.on_conflict == OnConflict::Keep {
-        tasks.retain(|(step, _)| step.piece.is_some());
+        tasks.retain(|(step, _)| step.chunk.is_some());
     }
     let kinds = run.kinds(*state, &tasks).await?;
     tasks.retain(|(step, _)| kinds.contains(&step.space.kind()));
     // Fail before the first write if a chunk is missing.
-    let there = repository.pieces().await?;
-    let mut needed = tasks.iter().filter_map(|(step, _)| step.piece.as_ref());
-    if let Some(missing) = needed.find(|piece| !there.contains(&piece.id)) {
+    let stored_chunks = repository.chunks().await?;
+    let mut needed = tasks.iter().filter_map(|(step, _)| step.chunk.as_ref());
+    if let Some(missing) = needed.find(|chunk| !stored_chunks.contains(&chunk.id)) {
         repository.pairs(missing).await?;
     }
-    progress.expect(tasks.len());
+    progress.add_steps(tasks.len());
     if options.on_conflict == OnConflict::Fail {
-        progress.expect(tasks.len());
-        run.all(&tasks, Pass::Look).await?;
+        progress.add_steps(tasks.len());
+        run.run_pass(&tasks, Pass::Check).await?;
     }
     for keyspace in &plan.create {
-        insist(async || client.create_keyspace(keyspace).await).await?;
+        with_retries(async || client.create_keyspace(keyspace).await).await?;
     }
-    run.all(&tasks, Pass::Write).await?;
-    Ok(RestoreDone {
+    run.run_pass(&tasks, Pass::Write).await?;
+    Ok(RestoreSummary {
         written: run.written.into_inner(),
         removed: run.removed.into_inner(),
         created_keyspaces: plan.create.iter().map(|keyspace| keyspace.name.clone()).collect(),
@@ -149,7 +149,7 @@ fn select(steps: &[Step], kind: KeyMode, range: &KeyRange) -> Vec<Step> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pass {
     /// Checks for keys that conflict with the backup.
-    Look,
+    Check,
     /// Writes the differences.
     Write,
 }
@@ -172,24 +172,25 @@ impl Run<'_> {
         if state.api_mode == ApiMode::V2 {
             return Ok(vec![KeyMode::Txn, KeyMode::Raw]);
         }
-        let mut wanted = Vec::new();
+        let mut needed = Vec::new();
         for kind in [KeyMode::Txn, KeyMode::Raw] {
             let steps = tasks.iter().map(|(step, _)| step).filter(|step| step.space.kind() == kind);
             if self.first_key(steps).await?.is_some() {
-                wanted.push(kind);
+                needed.push(kind);
             }
         }
-        let held = match (state.api_mode, state.key_mode) {
+        let accepted = match (state.api_mode, state.key_mode) {
             (ApiMode::V1Ttl, _) => KeyMode::Raw,
-            (_, Some(held)) => held,
+            (_, Some(accepted)) => accepted,
             // The cluster has no key mode yet. The first write will set it.
-            (_, None) => *wanted.first().unwrap_or(&KeyMode::Txn),
+            (_, None) => *needed.first().unwrap_or(&KeyMode::Txn),
         };
-        match wanted.iter().find(|&&of| of != held) {
-            None => Ok(vec![held]),
+        match needed.iter().find(|&&of| of != accepted) {
+            None => Ok(vec![accepted]),
             Some(other) => {
-                let message =
-                    format!("cannot restore {other} data: the cluster accepts only {held} data");
+                let message = format!(
+                    "cannot restore {other} data: the cluster accepts only {accepted} data"
+                );
                 Err(client::Error::refused(Code::KeyModeConflict, message).into())
             }
         }
@@ -199,63 +200,66 @@ impl Run<'_> {
     /// contain none of its chunk's keys.
     async fn first_key(&self, steps: impl IntoIterator<Item = &Step>) -> Result<Option<Bytes>> {
         for step in steps {
-            if let Some(pair) = self.wanted(step, &Target::all()).await?.into_iter().next() {
+            if let Some(pair) = self.expected_pairs(step, &Target::all()).await?.into_iter().next()
+            {
                 return Ok(Some(pair.key));
             }
         }
         Ok(None)
     }
 
-    async fn all(&self, tasks: &[(Step, &Target)], pass: Pass) -> Result<()> {
-        let done = stream::iter(tasks).map(|(step, target)| self.step(step, target, pass));
+    async fn run_pass(&self, tasks: &[(Step, &Target)], pass: Pass) -> Result<()> {
+        let done = stream::iter(tasks).map(|(step, target)| self.run_step(step, target, pass));
         done.buffer_unordered(WRITERS).try_collect().await
     }
 
-    async fn step(&self, step: &Step, target: &Target, pass: Pass) -> Result<()> {
+    async fn run_step(&self, step: &Step, target: &Target, pass: Pass) -> Result<()> {
         let range = target.range(&step.range);
         let now = self.client.timestamp().await?;
-        let mut walk = Walk::new(Source::new(self.client, step.space, now), range);
-        let mut wanted = None;
-        while let Some(page) = walk.next().await? {
-            if pass == Pass::Look && page.pairs.is_empty() {
+        let mut scanner = Scanner::new(Source::new(self.client, step.space, now), range);
+        let mut expected = None;
+        while let Some(page) = scanner.next().await? {
+            if pass == Pass::Check && page.pairs.is_empty() {
                 continue;
             }
-            let wanted = match &mut wanted {
-                Some(wanted) => wanted,
-                none => none.insert(self.wanted(step, target).await?.into_iter().peekable()),
+            let expected = match &mut expected {
+                Some(expected) => expected,
+                none => {
+                    none.insert(self.expected_pairs(step, target).await?.into_iter().peekable())
+                }
             };
-            let is_before = |pair: &LastingPair| page.end.is_empty() || pair.key < page.end;
-            let of_page = std::iter::from_fn(|| wanted.next_if(is_before)).collect();
-            let changes = changes(of_page, &page.pairs, RealClock::new().wall_ms());
-            match changes.foreign {
+            let is_before = |pair: &ExpiringPair| page.end.is_empty() || pair.key < page.end;
+            let in_page = std::iter::from_fn(|| expected.next_if(is_before)).collect();
+            let changes = changes(in_page, &page.pairs, RealClock::new().wall_ms());
+            match changes.conflict {
                 Some(key) if self.options.on_conflict == OnConflict::Fail => {
-                    return Err(Error::Occupied(key));
+                    return Err(Error::Conflict(key));
                 }
                 _ if pass == Pass::Write => self.write(step.space, changes, &page.pairs).await?,
                 _ => {}
             }
         }
-        self.progress.step();
+        self.progress.finish_step();
         Ok(())
     }
 
     /// Returns the backup's pairs in the step's range, with their keys rewritten by `target`.
-    async fn wanted(&self, step: &Step, target: &Target) -> Result<Vec<LastingPair>> {
-        let Some(piece) = &step.piece else { return Ok(Vec::new()) };
-        let pairs = self.repository.pairs(piece).await?;
+    async fn expected_pairs(&self, step: &Step, target: &Target) -> Result<Vec<ExpiringPair>> {
+        let Some(chunk) = &step.chunk else { return Ok(Vec::new()) };
+        let pairs = self.repository.pairs(chunk).await?;
         let renamed = pairs.into_iter().filter_map(|pair| {
             let key = target.key(&pair.key).filter(|_| step.range.contains(&pair.key))?;
-            Some(LastingPair { key, ..pair })
+            Some(ExpiringPair { key, ..pair })
         });
         Ok(renamed.collect())
     }
 
     /// Applies `changes` to a page of the cluster that currently holds the pairs `existing`.
-    async fn write(&self, space: Space, changes: Changes, there: &[Pair]) -> Result<()> {
+    async fn write(&self, space: Space, changes: Changes, existing: &[Pair]) -> Result<()> {
         let Changes { mut puts, deletes, .. } = changes;
         let keeps = self.options.on_conflict == OnConflict::Keep;
         if keeps {
-            puts.retain(|put| there.binary_search_by(|pair| pair.key.cmp(&put.key)).is_err());
+            puts.retain(|put| existing.binary_search_by(|pair| pair.key.cmp(&put.key)).is_err());
         }
         let bytes = puts.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
         let (written, removed) = if keeps {
@@ -267,7 +271,7 @@ impl Run<'_> {
         };
         self.written.fetch_add(written, Ordering::Relaxed);
         self.removed.fetch_add(removed, Ordering::Relaxed);
-        self.progress.moved(bytes as u64);
+        self.progress.add_bytes(bytes as u64);
         Ok(())
     }
 }

@@ -29,40 +29,40 @@ use object_store::{
 };
 use tokio::time::timeout;
 
-use super::Objects;
+use super::ObjectStorage;
 use crate::{Error, Result};
 
 /// The URL scheme of S3 storage locations.
 pub const SCHEME: &str = "s3://";
 
 /// The timeout for receiving the response headers, including the time to upload the request body.
-const ANSWER: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a response body may stall. The client then requests the rest of the object again.
-const STALL: Duration = Duration::from_secs(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The timeout for establishing a TCP connection.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Objects {
+impl ObjectStorage {
     /// Creates the storage for the URL `s3://BUCKET/PREFIX`. `variable` looks up an environment
     /// variable.
     ///
     /// # Errors
     /// Returns an error if the URL or the endpoint is invalid, or if credentials are missing.
-    pub fn s3(name: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Objects> {
-        Objects::s3_over(name, variable, connect)
+    pub fn s3(name: &str, variable: impl Fn(&str) -> Option<String>) -> Result<ObjectStorage> {
+        ObjectStorage::s3_with_client(name, variable, connect)
     }
 
     /// Like [`ObjectStorage::s3`], but uses `connect` to create the HTTP client for the endpoint.
-    fn s3_over(
+    fn s3_with_client(
         name: &str,
         variable: impl Fn(&str) -> Option<String>,
         connect: impl FnOnce(&str) -> Result<HttpClient, String>,
-    ) -> Result<Objects> {
+    ) -> Result<ObjectStorage> {
         let failed = |reason: String| Error::Storage { name: name.to_owned(), reason };
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-        let needed =
+        let required =
             |name: &str| variable(name).ok_or_else(|| failed(format!("{name} is not set")));
         let (bucket, prefix) = name
             .strip_prefix(SCHEME)
@@ -80,15 +80,15 @@ impl Objects {
             .with_bucket_name(bucket)
             .with_region(region)
             .with_endpoint(endpoint.trim_end_matches('/'))
-            .with_access_key_id(needed("AWS_ACCESS_KEY_ID")?)
-            .with_secret_access_key(needed("AWS_SECRET_ACCESS_KEY")?)
+            .with_access_key_id(required("AWS_ACCESS_KEY_ID")?)
+            .with_secret_access_key(required("AWS_SECRET_ACCESS_KEY")?)
             .with_disable_bulk_delete(true)
             .with_http_connector(connector);
         if let Some(token) = variable("AWS_SESSION_TOKEN") {
             builder = builder.with_token(token);
         }
         let store = builder.build().map_err(|error| failed(error.to_string()))?;
-        Ok(Objects::new(name.trim_end_matches('/').to_owned(), Arc::new(store), prefix))
+        Ok(ObjectStorage::new(name.trim_end_matches('/').to_owned(), Arc::new(store), prefix))
     }
 }
 
@@ -98,11 +98,11 @@ struct Connector(HttpClient);
 
 /// Creates an HTTP client for the URL `endpoint`.
 fn connect(endpoint: &str) -> Result<HttpClient, String> {
-    let unusable = || format!("invalid AWS_ENDPOINT_URL {endpoint}: expected an http or https URL");
-    let uri: http::Uri = endpoint.parse().map_err(|_| unusable())?;
-    let server = uri.authority().ok_or_else(unusable)?.clone();
+    let invalid = || format!("invalid AWS_ENDPOINT_URL {endpoint}: expected an http or https URL");
+    let uri: http::Uri = endpoint.parse().map_err(|_| invalid())?;
+    let server = uri.authority().ok_or_else(invalid)?.clone();
     let mut tcp = HttpConnector::new();
-    tcp.set_connect_timeout(Some(CONNECT));
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
     tcp.set_nodelay(true);
     match uri.scheme_str() {
         Some("http") => Ok(client(server, tcp)),
@@ -117,7 +117,7 @@ fn connect(endpoint: &str) -> Result<HttpClient, String> {
                 })?;
             Ok(client(server, tls.https_only().enable_http1().wrap_connector(tcp)))
         }
-        _ => Err(unusable()),
+        _ => Err(invalid()),
     }
 }
 
@@ -126,7 +126,7 @@ where
     C: Connect + Clone + Send + Sync + std::fmt::Debug + 'static,
 {
     let http = Client::builder(TokioExecutor::new()).build(connector);
-    HttpClient::new(OneServer { server, http })
+    HttpClient::new(SingleHostClient { server, http })
 }
 
 impl ObjectStoreConnector for Connector {
@@ -137,39 +137,39 @@ impl ObjectStoreConnector for Connector {
 
 /// An HTTP client that only sends requests to one host and port.
 #[derive(Debug)]
-struct OneServer<C> {
+struct SingleHostClient<C> {
     server: http::uri::Authority,
     http: Client<C, HttpRequestBody>,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum RequestError {
     #[error("request to {0} blocked: it is not the configured S3 endpoint")]
-    Elsewhere(String),
-    #[error("no response within {} s", ANSWER.as_secs())]
-    Silent,
-    #[error("the response stalled for {} s", STALL.as_secs())]
+    WrongHost(String),
+    #[error("no response within {} s", RESPONSE_TIMEOUT.as_secs())]
+    NoResponse,
+    #[error("the response stalled for {} s", STALL_TIMEOUT.as_secs())]
     Stalled,
 }
 
 #[async_trait]
-impl<C> HttpService for OneServer<C>
+impl<C> HttpService for SingleHostClient<C>
 where
     C: Connect + Clone + Send + Sync + std::fmt::Debug + 'static,
 {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         if request.uri().authority() != Some(&self.server) {
-            let refusal = Refusal::Elsewhere(request.uri().to_string());
-            return Err(HttpError::new(HttpErrorKind::Unknown, refusal));
+            let blocked = RequestError::WrongHost(request.uri().to_string());
+            return Err(HttpError::new(HttpErrorKind::Unknown, blocked));
         }
-        let answer = self.http.request(request).map_err(|error| {
+        let response = self.http.request(request).map_err(|error| {
             let kind = match error.is_connect() {
                 true => HttpErrorKind::Connect,
                 false => HttpErrorKind::Interrupted,
             };
             HttpError::new(kind, error)
         });
-        let (head, body) = answer.await?.into_parts();
+        let (head, body) = response.await?.into_parts();
         let body = body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error));
         Ok(HttpResponse::from_parts(head, HttpResponseBody::new(body)))
     }
@@ -182,12 +182,13 @@ struct Timeouts(HttpClient);
 #[async_trait]
 impl HttpService for Timeouts {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let silent = |_| HttpError::new(HttpErrorKind::Timeout, Refusal::Silent);
-        let response = timeout(ANSWER, self.0.execute(request)).await.map_err(silent)??;
+        let no_response = |_| HttpError::new(HttpErrorKind::Timeout, RequestError::NoResponse);
+        let response =
+            timeout(RESPONSE_TIMEOUT, self.0.execute(request)).await.map_err(no_response)??;
         let (head, body) = response.into_parts();
         let frames = stream::try_unfold(body, |mut body| async move {
-            let stalled = |_| HttpError::new(HttpErrorKind::Timeout, Refusal::Stalled);
-            let frame = timeout(STALL, body.frame()).await.map_err(stalled)?.transpose()?;
+            let stalled = |_| HttpError::new(HttpErrorKind::Timeout, RequestError::Stalled);
+            let frame = timeout(STALL_TIMEOUT, body.frame()).await.map_err(stalled)?.transpose()?;
             Ok(frame.map(|frame| (frame, body)))
         });
         Ok(HttpResponse::from_parts(head, HttpResponseBody::new(StreamBody::new(frames))))

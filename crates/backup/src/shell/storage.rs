@@ -16,7 +16,7 @@ use types::Bytes;
 use crate::{Error, Result};
 
 /// The file name suffix of temporary files that are still being written.
-const HALF_WRITTEN: &str = ".tmp";
+const TEMP_SUFFIX: &str = ".tmp";
 
 /// Named files in a directory or an object store. Names have the form `directory/file`.
 pub trait Storage: fmt::Debug + Send + Sync {
@@ -30,7 +30,7 @@ pub trait Storage: fmt::Debug + Send + Sync {
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>>>;
 
     /// Lists the file names in a directory. A missing directory is treated as empty.
-    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>>;
+    fn list<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<Vec<String>>>;
 
     /// Removes a file if it exists.
     fn remove<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>>;
@@ -48,8 +48,9 @@ pub trait Storage: fmt::Debug + Send + Sync {
         ready(()).boxed()
     }
 
-    /// Protects a file from [`Storage::remove_unless_pinned`]. The caller needs no lock, and must check afterwards that the file
-    /// still exists. A pin ends when it is released, or soon after its process dies.
+    /// Protects a file from [`Storage::remove_unless_pinned`]. The caller needs no lock, and must
+    /// check afterwards that the file still exists. A pin ends when it is released, or soon after
+    /// its process dies.
     fn pin<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Pin>>;
 
     /// Removes a file unless it is pinned. Returns true if the file no longer exists.
@@ -80,20 +81,20 @@ impl fmt::Debug for Pin {
 
 /// Backup storage in a local directory.
 #[derive(Clone, Debug)]
-pub struct Folder {
+pub struct LocalStorage {
     fs: Arc<dyn Fs>,
     root: PathBuf,
 }
 
-impl Folder {
+impl LocalStorage {
     /// Creates a storage in the directory `root`. The directory is created on the first write.
-    pub fn new(root: impl Into<PathBuf>) -> Folder {
-        Folder::on(Arc::new(RealFs::new()), root)
+    pub fn new(root: impl Into<PathBuf>) -> LocalStorage {
+        LocalStorage::with_fs(Arc::new(RealFs::new()), root)
     }
 
     /// Creates a storage in the directory `root` of the file system `fs`.
-    pub fn on(fs: Arc<dyn Fs>, root: impl Into<PathBuf>) -> Folder {
-        Folder { fs, root: root.into() }
+    pub fn with_fs(fs: Arc<dyn Fs>, root: impl Into<PathBuf>) -> LocalStorage {
+        LocalStorage { fs, root: root.into() }
     }
 
     /// Runs `work` on the path of the file `name` in the blocking thread pool.
@@ -114,8 +115,8 @@ impl Folder {
 }
 
 /// Lists the file names in a directory. A missing directory is treated as empty.
-fn names(fs: &dyn Fs, folder: &Path) -> io::Result<Vec<String>> {
-    let paths = match fs.list(folder) {
+fn names(fs: &dyn Fs, dir: &Path) -> io::Result<Vec<String>> {
+    let paths = match fs.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         paths => paths?,
     };
@@ -124,26 +125,26 @@ fn names(fs: &dyn Fs, folder: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Durably creates a directory and its missing parents.
-fn make_folder(fs: &dyn Fs, folder: &Path) -> io::Result<()> {
-    if fs.exists(folder)? {
+fn create_dir_durably(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
+    if fs.exists(dir)? {
         return Ok(());
     }
-    let above = folder.parent().filter(|above| !above.as_os_str().is_empty());
-    if let Some(above) = above {
-        make_folder(fs, above)?;
+    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
+    if let Some(parent) = parent {
+        create_dir_durably(fs, parent)?;
     }
-    fs.create_dir_all(folder)?;
-    fs.sync_dir(above.unwrap_or(Path::new(".")))
+    fs.create_dir_all(dir)?;
+    fs.sync_dir(parent.unwrap_or(Path::new(".")))
 }
 
-impl Storage for Folder {
+impl Storage for LocalStorage {
     fn name(&self) -> String {
         self.root.display().to_string()
     }
 
     fn put<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<()>> {
         self.run(name, move |fs, path| {
-            make_folder(fs, path.parent().unwrap_or(path))?;
+            create_dir_durably(fs, path.parent().unwrap_or(path))?;
             fs.replace(path, &bytes)
         })
     }
@@ -152,10 +153,10 @@ impl Storage for Folder {
         self.run(name, |fs, path| Ok(fs.read(path)?.map(Bytes::from)))
     }
 
-    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
-        self.run(folder, |fs, path| {
+    fn list<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<Vec<String>>> {
+        self.run(dir, |fs, path| {
             let mut names = names(fs, path)?;
-            names.retain(|name| !name.ends_with(HALF_WRITTEN));
+            names.retain(|name| !name.ends_with(TEMP_SUFFIX));
             Ok(names)
         })
     }
@@ -181,15 +182,15 @@ impl Storage for Folder {
     fn lock(&self) -> BoxFuture<'_, Result<FileLock>> {
         let root = self.name();
         let locked = self.run("LOCK", |fs, path| {
-            make_folder(fs, path.parent().unwrap_or(path))?;
+            create_dir_durably(fs, path.parent().unwrap_or(path))?;
             let lock = fs.lock(path)?;
             // Remove temporary files left by a crashed writer. The lock guarantees that no write is
             // in progress.
-            for folder in super::repository::FOLDERS.iter().filter(|_| lock.is_some()) {
-                let folder = path.with_file_name(folder);
-                fs.make_private(&folder);
-                for name in names(fs, &folder)?.iter().filter(|name| name.ends_with(HALF_WRITTEN)) {
-                    fs.remove(&folder.join(name))?;
+            for dir in super::repository::SUBDIRS.iter().filter(|_| lock.is_some()) {
+                let dir = path.with_file_name(dir);
+                fs.make_private(&dir);
+                for name in names(fs, &dir)?.iter().filter(|name| name.ends_with(TEMP_SUFFIX)) {
+                    fs.remove(&dir.join(name))?;
                 }
             }
             Ok(lock)

@@ -5,33 +5,33 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt as _, stream};
 
 use super::{Progress, Repository};
-use crate::{Error, Piece, PieceId, Result};
+use crate::{Chunk, ChunkId, Error, Result};
 
 /// The number of chunks read concurrently.
 const READERS: usize = 4;
 
 /// A corrupt or missing backup file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct Corruption {
     /// The error, which names the file and describes the corruption.
-    pub what: Error,
+    pub error: Error,
     /// The id of the corrupt chunk, or `None` if the manifest is corrupt.
-    pub piece: Option<PieceId>,
+    pub chunk: Option<ChunkId>,
     /// The backups that cannot be fully restored because of this file.
     pub backups: Vec<String>,
 }
 
 /// The summary of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verified {
+pub struct VerifySummary {
     /// The number of backups checked.
     pub backups: usize,
     /// The number of distinct chunks checked. A shared chunk is read only once.
-    pub pieces: usize,
+    pub chunks: usize,
     /// The uncompressed size of the checked chunks in bytes.
     pub bytes: u64,
     /// The corrupt or missing files.
-    pub damaged: Vec<Damage>,
+    pub corrupt: Vec<Corruption>,
 }
 
 /// Reads and validates the manifests and chunks of `backups`.
@@ -43,81 +43,82 @@ pub async fn verify(
     repository: &Repository,
     backups: &[String],
     progress: &Progress,
-) -> Result<Verified> {
+) -> Result<VerifySummary> {
     let mut run =
-        Run { repository, progress, verified: Verified::default(), read: BTreeMap::new() };
+        Run { repository, progress, verified: VerifySummary::default(), read: BTreeMap::new() };
     for name in backups {
-        match repository.pinned(name, run.backup(name)).await {
+        match repository.with_pin(name, run.backup(name)).await {
             Ok(()) => run.verified.backups += 1,
             // A concurrent prune has removed the backup, which is not corruption.
             Err(Error::NotFound(_)) if 1 < backups.len() => {}
             Err(error) => return Err(error),
         }
     }
-    run.verified.pieces = run.read.len();
+    run.verified.chunks = run.read.len();
     Ok(run.verified)
 }
 
 struct Run<'a> {
     repository: &'a Repository,
     progress: &'a Progress,
-    verified: Verified,
+    verified: VerifySummary,
     /// The chunks read so far. A corrupt chunk maps to its index in `verified.corrupt`.
-    read: BTreeMap<PieceId, Option<usize>>,
+    read: BTreeMap<ChunkId, Option<usize>>,
 }
 
 impl Run<'_> {
     /// Verifies a backup's manifest, and its chunks that have not been verified yet.
     async fn backup(&mut self, name: &str) -> Result<()> {
         let Run { repository, progress, verified, read } = self;
-        let damage = |what, piece| Damage { what, piece, backups: vec![name.to_owned()] };
+        let corruption =
+            |cause, chunk| Corruption { error: cause, chunk, backups: vec![name.to_owned()] };
         let manifest = match repository.manifest(name).await {
             Ok(manifest) => manifest,
-            Err(what @ Error::Damaged { .. }) => {
-                verified.damaged.push(damage(what, None));
+            Err(cause @ Error::Corrupt { .. }) => {
+                verified.corrupt.push(corruption(cause, None));
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
-        if let Some(flaw) = manifest.flaw() {
-            let what = Error::Damaged { name: name.to_owned(), what: flaw.to_owned() };
-            verified.damaged.push(damage(what, None));
+        if let Some(defect) = manifest.defect() {
+            let cause = Error::Corrupt { name: name.to_owned(), detail: defect.to_owned() };
+            verified.corrupt.push(corruption(cause, None));
         }
-        let pieces: BTreeMap<PieceId, &Piece> = manifest.pieces().map(|p| (p.id, p)).collect();
+        let chunks: BTreeMap<ChunkId, &Chunk> = manifest.chunks().map(|p| (p.id, p)).collect();
         let mut unread = Vec::new();
-        for (id, piece) in pieces {
+        for (id, chunk) in chunks {
             match read.get(&id) {
-                Some(Some(index)) => verified.damaged[*index].backups.push(name.to_owned()),
+                Some(Some(index)) => verified.corrupt[*index].backups.push(name.to_owned()),
                 Some(None) => {}
-                None => unread.push(piece),
+                None => unread.push(chunk),
             }
         }
-        progress.expect(unread.len());
+        progress.add_steps(unread.len());
         let results =
-            stream::iter(unread).map(async |piece| (piece, repository.pairs(piece).await.err()));
+            stream::iter(unread).map(async |chunk| (chunk, repository.pairs(chunk).await.err()));
         let mut results = results.buffer_unordered(READERS);
-        while let Some((piece, error)) = results.next().await {
-            progress.step();
-            progress.moved(piece.bytes);
+        while let Some((chunk, error)) = results.next().await {
+            progress.finish_step();
+            progress.add_bytes(chunk.bytes);
             let index = match error {
                 None => None,
-                Some(what @ Error::Damaged { .. }) => {
+                Some(cause @ Error::Corrupt { .. }) => {
                     // Without a pin, the chunk may be missing because its backup was just pruned.
                     // Check that the manifest still exists.
                     repository.manifest(name).await?;
-                    verified.damaged.push(damage(what, Some(piece.id)));
-                    Some(verified.damaged.len() - 1)
+                    verified.corrupt.push(corruption(cause, Some(chunk.id)));
+                    Some(verified.corrupt.len() - 1)
                 }
                 Some(error) => return Err(error),
             };
-            verified.bytes += piece.bytes;
-            read.insert(piece.id, index);
+            verified.bytes += chunk.bytes;
+            read.insert(chunk.id, index);
         }
         Ok(())
     }
 }
 
-impl Verified {
+impl VerifySummary {
     /// Removes the corrupt files and returns their number.
     ///
     /// A backup deduplicates chunks by file name without reading them, so a corrupt chunk must be
@@ -126,15 +127,15 @@ impl Verified {
     ///
     /// # Errors
     /// Returns an error if the storage cannot be written or another writer holds the lock.
-    pub async fn remove_damaged(&self, repository: &Repository) -> Result<usize> {
-        let removed = repository.alone(async {
-            for Damage { piece, backups, .. } in &self.damaged {
-                match piece {
-                    Some(id) => repository.remove_piece(*id).await?,
+    pub async fn remove_corrupt(&self, repository: &Repository) -> Result<usize> {
+        let removed = repository.with_lock(async {
+            for Corruption { chunk, backups, .. } in &self.corrupt {
+                match chunk {
+                    Some(id) => repository.remove_chunk(*id).await?,
                     None => drop(repository.remove_manifest(&backups[0]).await?),
                 }
             }
-            Ok(self.damaged.len())
+            Ok(self.corrupt.len())
         });
         removed.await
     }

@@ -1,18 +1,19 @@
-//! Writes pairs into a cluster. Every write is idempotent, so it is retried until it is known to have succeeded.
+//! Writes pairs into a cluster. Every write is idempotent, so it is retried until it is known to
+//! have succeeded.
 
 use std::{collections::BTreeSet, time::Duration};
 
-use client::{Client, LastingPair, Pair, TxnClient, chunks};
+use client::{Client, ExpiringPair, Pair, TxnClient, chunks};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use runtime::{Clock as _, real::RealClock};
 use types::{Bytes, Code, key::display};
 
-use super::patience::insist;
+use super::retry::with_retries;
 use crate::{Result, Space};
 
 /// The number of concurrent compare-and-swap requests in [`write_missing`]. Concurrent writes share
 /// an fsync.
-const SWAPS: usize = 32;
+const CAS_CONCURRENCY: usize = 32;
 
 /// A key with its new value, or with `None` to delete it.
 type Mutation = (Bytes, Option<Bytes>);
@@ -25,25 +26,25 @@ type Mutation = (Bytes, Option<Bytes>);
 pub async fn write(
     client: &Client,
     space: Space,
-    puts: Vec<LastingPair>,
+    puts: Vec<ExpiringPair>,
     deletes: Vec<Bytes>,
 ) -> Result<()> {
     let Space::Raw(cf) = space else {
         let txns = client.txn();
         for batch in batches(puts, deletes)? {
-            insist(async || commit(&txns, &batch).await).await?;
+            with_retries(async || commit(&txns, &batch).await).await?;
         }
         txns.idle().await;
         return Ok(());
     };
     let raw = client.raw().with_cf(cf);
     let with_ttl =
-        |pair: &LastingPair| (Pair::new(pair.key.clone(), pair.value.clone()), ttl(pair));
+        |pair: &ExpiringPair| (Pair::new(pair.key.clone(), pair.value.clone()), ttl(pair));
     if !puts.is_empty() {
-        insist(async || raw.batch_put_with_ttls(puts.iter().map(with_ttl)).await).await?;
+        with_retries(async || raw.batch_put_with_ttls(puts.iter().map(with_ttl)).await).await?;
     }
     if !deletes.is_empty() {
-        insist(async || raw.batch_delete(deletes.iter().cloned()).await).await?;
+        with_retries(async || raw.batch_delete(deletes.iter().cloned()).await).await?;
     }
     Ok(())
 }
@@ -53,13 +54,13 @@ pub async fn write(
 pub(super) async fn write_missing(
     client: &Client,
     space: Space,
-    puts: Vec<LastingPair>,
+    puts: Vec<ExpiringPair>,
 ) -> Result<u64> {
     let mut written = 0;
     let Space::Raw(cf) = space else {
         let txns = client.txn();
         for batch in batches(puts, Vec::new())? {
-            written += insist(async || commit_missing(&txns, &batch).await).await?;
+            written += with_retries(async || commit_missing(&txns, &batch).await).await?;
         }
         txns.idle().await;
         return Ok(written);
@@ -67,10 +68,12 @@ pub(super) async fn write_missing(
     let raw = &client.raw().with_cf(cf);
     let swaps = stream::iter(puts).map(async |pair| {
         let (key, value) = (&pair.key, Some(&pair.value));
-        insist(async || raw.compare_and_swap(key.clone(), None, value.cloned(), ttl(&pair)).await)
-            .await
+        with_retries(async || {
+            raw.compare_and_swap(key.clone(), None, value.cloned(), ttl(&pair)).await
+        })
+        .await
     });
-    let mut swaps = swaps.buffer_unordered(SWAPS);
+    let mut swaps = swaps.buffer_unordered(CAS_CONCURRENCY);
     while let Some((is_swapped, _)) = swaps.try_next().await? {
         written += u64::from(is_swapped);
     }
@@ -79,14 +82,15 @@ pub(super) async fn write_missing(
 
 /// Returns the remaining TTL of a pair. It is rounded up to at least one second, because stores use
 /// whole seconds and a TTL of 0 means no expiry.
-fn ttl(pair: &LastingPair) -> Option<Duration> {
+fn ttl(pair: &ExpiringPair) -> Option<Duration> {
     let left_ms = pair.expire_at_ms?.saturating_sub(RealClock::new().wall_ms());
     Some(Duration::from_secs(left_ms.div_ceil(1000).max(1)))
 }
 
-/// Groups transactional changes into batches of neighbouring keys. A batch within one region commits in one phase.
+/// Groups transactional changes into batches of neighbouring keys. A batch within one region
+/// commits in one phase.
 fn batches(
-    puts: Vec<LastingPair>,
+    puts: Vec<ExpiringPair>,
     deletes: Vec<Bytes>,
 ) -> Result<impl Iterator<Item = Vec<Mutation>>> {
     if let Some(pair) = puts.iter().find(|pair| pair.expire_at_ms.is_some()) {
@@ -115,7 +119,8 @@ async fn commit(txns: &TxnClient, batch: &[Mutation]) -> client::Result<()> {
     txn.commit().await.map(drop)
 }
 
-/// Commits the puts of a batch whose keys do not exist. A concurrent write to one of them causes a write conflict.
+/// Commits the puts of a batch whose keys do not exist. A concurrent write to one of them causes a
+/// write conflict.
 async fn commit_missing(txns: &TxnClient, batch: &[Mutation]) -> client::Result<u64> {
     let mut txn = txns.begin().await?;
     let found = txn.batch_get(batch.iter().map(|(key, _)| key.clone())).await?;

@@ -5,7 +5,7 @@ use client::txn::{CommitMode, Locking};
 
 use super::*;
 use crate::generator::{
-    args::{LoadArgs, PeerName, TargetName},
+    args::{BaselineName, LoadArgs, TargetName},
     window::{Arrivals, Pace},
     workload::Distribution,
 };
@@ -32,20 +32,20 @@ fn load(line: &str) -> LoadArgs {
 }
 
 #[test]
-fn the_definition_is_consistent() {
+fn clap_definition_is_valid() {
     use clap::CommandFactory;
     Cli::command().debug_assert();
 }
 
 #[test]
-fn help_lists_the_subcommands_for_users_first() {
+fn help_lists_general_subcommands_first() {
     let command = <Cli as clap::CommandFactory>::command();
     let names: Vec<_> = command.get_subcommands().map(clap::Command::get_name).collect();
     assert_eq!(names[15..20], ["ycsb-f", "compare", "disk", "competition", "sql-aggregates"]);
 }
 
 #[test]
-fn the_documented_forms_parse() {
+fn documented_command_lines_parse() {
     let Ok(BenchCommand::Workload(WorkloadCommand::RawGet(run))) =
         parse("raw-get --clients 64 --seconds 3")
     else {
@@ -54,14 +54,15 @@ fn the_documented_forms_parse() {
     assert_eq!(run.target, TargetName::Tinykv);
     assert_eq!((run.load.clients, run.load.seconds), (64, Duration::from_secs(3)));
     assert_eq!((run.load.connections, run.load.keys, run.load.value_size), (4, 100_000, 256));
-    let line = "raw-put --target etcd --members 3 --clients 1 --seconds 0.5 --rate 2500 --value-size 1000 --keys 10";
+    let line = "raw-put --target etcd --members 3 --clients 1 --seconds 0.5 --rate 2500 --value-size \
+         1000 --keys 10";
     let Ok(BenchCommand::Workload(WorkloadCommand::RawPut(run))) = parse(line) else { panic!() };
     assert_eq!((run.target, run.load.members, run.load.rate), (TargetName::Etcd, 3, Some(2_500.0)));
     let line = "compare raw-mixed --with echo --clients 256 --batch 16 --seconds 2 --rounds 7";
     let Ok(BenchCommand::Compare(compare)) = parse(line) else { panic!() };
     assert_eq!(
         (compare.workload, compare.with, compare.rounds),
-        (Workload::RawMixed, PeerName::Echo, 7)
+        (Workload::RawMixed, BaselineName::Echo, 7)
     );
     assert!(matches!(parse("echo-server --listen 127.0.0.1:0"), Ok(BenchCommand::EchoServer(_))));
     assert!(matches!(
@@ -81,8 +82,8 @@ fn the_documented_forms_parse() {
 }
 
 #[test]
-fn nonsense_is_refused_with_words() {
-    for (line, words) in [
+fn invalid_arguments_are_rejected_with_a_reason() {
+    for (line, expected) in [
         ("raw-get --clients 0", "1 to 1,000,000"),
         ("raw-get --value-size 3", "4 to"),
         ("raw-get --keys 0", "0 is not in 1..="),
@@ -96,12 +97,12 @@ fn nonsense_is_refused_with_words() {
         ("write-everything", "unrecognized subcommand"),
     ] {
         let error = parse(line).unwrap_err();
-        assert!(error.contains(words), "{line}: {error}");
+        assert!(error.contains(expected), "{line}: {error}");
     }
 }
 
 #[test]
-fn options_that_contradict_each_other_are_usage_errors() {
+fn conflicting_options_are_usage_errors() {
     assert!(load("raw-get --clients 256 --batch 16").check().is_ok());
     let error = load("raw-get --clients 100 --batch 16").check().unwrap_err();
     assert_eq!(error.to_string(), "--clients 100 is not a multiple of --batch 16");
@@ -113,7 +114,7 @@ fn options_that_contradict_each_other_are_usage_errors() {
 }
 
 #[test]
-fn options_that_say_nothing_to_a_workload_are_usage_errors() {
+fn inapplicable_options_are_usage_errors() {
     for (workload, options, error) in [
         (Workload::TxnWrite, "--pessimistic --keys-per-txn 5 --clients 3 --batch 2", None),
         (Workload::Tpcb, "--two-phase --branches 5", None),
@@ -129,23 +130,23 @@ fn options_that_say_nothing_to_a_workload_are_usage_errors() {
         let checked = load(&format!("raw-get {options}")).check_for(workload);
         match error {
             None => checked.unwrap(),
-            Some(words) => {
+            Some(expected) => {
                 let error = checked.unwrap_err().to_string();
-                assert!(error.contains(words), "{workload} {options}: {error}");
+                assert!(error.contains(expected), "{workload} {options}: {error}");
             }
         }
     }
 }
 
 #[test]
-fn one_client_needs_one_connection() {
+fn closed_loop_caps_connections_at_client_count() {
     assert_eq!(load("raw-get --clients 1").connections(), 1);
     assert_eq!(load("raw-get --clients 64").connections(), 4);
     assert_eq!(load("raw-get --clients 1 --rate 10").connections(), 4);
 }
 
 #[test]
-fn the_rate_decides_the_loop() {
+fn rate_option_selects_open_loop() {
     let plan = load("raw-get --clients 8").plan(Duration::ZERO);
     assert_eq!(plan.pace, Pace::Closed { in_flight: 8 });
     let plan = load("raw-get --rate 100 --arrivals constant --seed 9").plan(Duration::ZERO);

@@ -27,13 +27,13 @@ async fn echo_target(workload: Workload, load: &LoadArgs) -> TikvTarget {
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(serve(listener, Echo::new(load.value_size)));
     let dataset = Dataset::new(b"", load.keys, load.value_size);
-    let reads = (workload == Workload::TxnRead).then(SnapshotReads::of_nothing);
+    let reads = (workload == Workload::TxnRead).then(SnapshotReads::for_echo);
     echo::target(address, Servers::default(), dataset, load.connections(), load.batch, reads)
         .unwrap()
 }
 
 /// Runs the workload given by a command line for 200 ms.
-fn run_for_a_moment(line: &str) -> Measurement {
+fn run_briefly(line: &str) -> Measurement {
     let (workload, load) =
         parse_workload(&format!("{line} --keys 1000 --seconds 0.2 --warmup 0.02"));
     load.check().unwrap();
@@ -42,14 +42,14 @@ fn run_for_a_moment(line: &str) -> Measurement {
     runtime.block_on(async {
         let target = echo_target(workload, &load).await;
         target.load(load.seed).await.unwrap();
-        measure_some(workload, &load, &target).await
+        measure_until_nonempty(workload, &load, &target).await
     })
 }
 
 /// Repeats the measurement until at least one operation is recorded, which may take several windows
 /// on a busy machine. Writes that complete after the window also count. An open loop never needs a
 /// retry, because it records every scheduled request.
-pub(super) async fn measure_some(
+pub(super) async fn measure_until_nonempty(
     workload: Workload,
     load: &LoadArgs,
     target: &dyn Target,
@@ -77,7 +77,7 @@ pub(super) fn assert_healthy(measurement: &Measurement) -> Figures {
 }
 
 #[test]
-fn unary_requests_of_every_workload() {
+fn workloads_run_with_unary_requests() {
     for workload in [
         "raw-get",
         "raw-put",
@@ -88,7 +88,7 @@ fn unary_requests_of_every_workload() {
         "ycsb-e --scan-limit 5",
         "ycsb-f",
     ] {
-        let measurement = run_for_a_moment(&format!("{workload} --clients 8"));
+        let measurement = run_briefly(&format!("{workload} --clients 8"));
         let figures = assert_healthy(&measurement);
         assert_eq!(figures.shed, 0);
         assert_eq!(
@@ -99,7 +99,7 @@ fn unary_requests_of_every_workload() {
 }
 
 #[test]
-fn batches_of_every_workload() {
+fn workloads_run_with_batched_requests() {
     for workload in [
         "raw-get",
         "raw-put",
@@ -108,17 +108,17 @@ fn batches_of_every_workload() {
         "txn-read",
         "ycsb-f",
     ] {
-        assert_healthy(&run_for_a_moment(&format!("{workload} --clients 64 --batch 16")));
+        assert_healthy(&run_briefly(&format!("{workload} --clients 64 --batch 16")));
     }
     // Keep only one message in flight, so that just one connection is used.
-    assert_healthy(&run_for_a_moment("raw-get --clients 16 --batch 16"));
-    assert_healthy(&run_for_a_moment("raw-get --clients 1 --batch 1"));
+    assert_healthy(&run_briefly("raw-get --clients 16 --batch 16"));
+    assert_healthy(&run_briefly("raw-get --clients 1 --batch 1"));
 }
 
 #[test]
-fn open_loops_keep_their_rate() {
+fn open_loop_sustains_target_rate() {
     for line in ["raw-get --rate 1000", "raw-mixed --rate 1000 --batch 4 --arrivals constant"] {
-        let measurement = run_for_a_moment(line);
+        let measurement = run_briefly(line);
         assert_healthy(&measurement);
         // Every scheduled request has a latency sample, even if the machine stalled.
         let due = measurement.recording.latencies.len();
@@ -131,8 +131,8 @@ fn open_loops_keep_their_rate() {
 }
 
 #[test]
-fn a_full_open_loop_sheds_and_says_so() {
-    let measurement = run_for_a_moment("raw-get --rate 100000 --outstanding 1");
+fn saturated_open_loop_reports_shed_requests() {
+    let measurement = run_briefly("raw-get --rate 100000 --outstanding 1");
     let figures = Figures::new(&measurement);
     assert!(figures.shed > 0);
     assert_eq!(figures.errors, 0);
@@ -140,11 +140,15 @@ fn a_full_open_loop_sheds_and_says_so() {
     // queueing time as latency.
     let due = measurement.recording.latencies.len();
     assert!((19_000..=21_000).contains(&due), "expected about 20,000 latency samples, got {due}");
-    assert!(figures.p50_us > 10_000, "latency should include queueing time, but p50 is {} us", figures.p50_us);
+    assert!(
+        figures.p50_us > 10_000,
+        "latency should include queueing time, but p50 is {} us",
+        figures.p50_us
+    );
 }
 
 #[test]
-fn values_of_the_wrong_key_are_counted() {
+fn checksum_mismatches_are_counted_as_errors() {
     let (workload, load) = parse_workload("raw-get --clients 4 --keys 10 --seconds 0.2 --warmup 0");
     let runtime =
         Builder::new_current_thread().enable_all().build_local(LocalOptions::default()).unwrap();
@@ -166,7 +170,7 @@ fn values_of_the_wrong_key_are_counted() {
 }
 
 #[test]
-fn a_server_that_is_gone_is_errors_not_a_hang() {
+fn unreachable_server_causes_errors_without_hanging() {
     for line in ["raw-get --clients 4", "raw-get --clients 4 --batch 2"] {
         let (workload, load) =
             parse_workload(&format!("{line} --keys 10 --seconds 0.2 --warmup 0"));
@@ -203,7 +207,7 @@ fn a_server_that_is_gone_is_errors_not_a_hang() {
 }
 
 #[test]
-fn two_targets_in_turns() {
+fn compare_measures_both_targets_each_round() {
     let (workload, load) = parse_workload("raw-get --clients 8 --keys 100 --seconds 0.2");
     let runtime =
         Builder::new_current_thread().enable_all().build_local(LocalOptions::default()).unwrap();
@@ -222,7 +226,7 @@ fn two_targets_in_turns() {
 }
 
 #[test]
-fn contradicting_options_are_refused_before_anything_starts() {
+fn invalid_options_are_rejected_before_startup() {
     let run = |line: &str| run(BenchArgs { command: parse(line).unwrap() }, &[], true);
     for line in [
         "raw-get --target etcd --batch 16",

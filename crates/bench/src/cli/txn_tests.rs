@@ -8,7 +8,7 @@ use types::{ApiMode, Code};
 
 use super::{
     parse_tests::parse_workload,
-    tests::{assert_healthy, measure_some},
+    tests::{assert_healthy, measure_until_nonempty},
     *,
 };
 use crate::{
@@ -19,12 +19,12 @@ use crate::{
         open::{open, open_gets},
         report::Report,
         run::{open_raw_puts, setting},
-        sql::Stored,
-        target::{Target, count::count, reach::Reached, txn::TxnTarget},
+        sql::TablePart,
+        target::{Target, cluster::ClusterHandle, count::count, txn::TxnTarget},
     },
     release::{
         aggregates::{AggregatesArgs, measure_aggregates},
-        timestamps::{STREAMS, TimestampsArgs, UNDER_WAY},
+        timestamps::{IN_FLIGHT_PER_STREAM, STREAMS, TimestampsArgs},
     },
 };
 
@@ -66,20 +66,20 @@ fn on_one_thread<T>(work: impl Future<Output = T>) -> T {
 }
 
 /// Runs the workload given by a command line until at least one operation is recorded.
-async fn run_for_a_moment(cluster: &Cluster, line: &str) -> (Measurement, Report) {
+async fn run_briefly(cluster: &Cluster, line: &str) -> (Measurement, Report) {
     let line = format!("{line} --keys 500 --clients 8 --seconds 0.1 --warmup 0.01");
     let (workload, load) = parse_workload(&line);
     load.check_for(workload).unwrap();
     let target = open(TargetName::Tinykv, workload, &load, &cluster.endpoints).await.unwrap();
-    let measurement = measure_some(workload, &load, &*target).await;
+    let measurement = measure_until_nonempty(workload, &load, &*target).await;
     assert_healthy(&measurement);
     let mut report = Report::new(setting(workload, &load, &*target), &measurement);
-    report.audit = target.conclude(&measurement.recording).await.unwrap();
+    report.audit = target.finish_run(&measurement.recording).await.unwrap();
     (measurement, report)
 }
 
 #[test]
-fn every_workload_runs_in_every_way() {
+fn transactional_workloads_run_in_all_modes() {
     let cluster = Cluster::start(ApiMode::V1);
     on_one_thread(async {
         for line in [
@@ -100,7 +100,7 @@ fn every_workload_runs_in_every_way() {
             "ycsb-e --scan-limit 5",
             "ycsb-f --pessimistic",
         ] {
-            let (measurement, report) = run_for_a_moment(&cluster, line).await;
+            let (measurement, report) = run_briefly(&cluster, line).await;
             let runs_txns = !["txn-read", "sql-"].iter().any(|reads| line.starts_with(reads));
             assert_eq!(measurement.conflicts.is_some(), runs_txns, "{line}");
             assert_eq!(report.setting.transactions.is_some(), runs_txns, "{line}");
@@ -110,11 +110,11 @@ fn every_workload_runs_in_every_way() {
 }
 
 #[test]
-fn keys_of_transactions_are_spread_over_regions() {
+fn across_regions_option_splits_the_key_range() {
     let cluster = Cluster::start(ApiMode::V2);
     on_one_thread(async {
         let line = "txn-write --keys-per-txn 2 --across-regions 3";
-        run_for_a_moment(&cluster, line).await;
+        run_briefly(&cluster, line).await;
         let client = Client::connect(&cluster.endpoints, client::Options::default()).await.unwrap();
         let layout = client.txn_layout();
         let stored = |key: &'static str| layout.region_key(&layout.request_key(key.into()));
@@ -126,13 +126,13 @@ fn keys_of_transactions_are_spread_over_regions() {
         let puts = open_raw_puts(&load, &cluster.endpoints).await.unwrap();
         assert_eq!(puts.name(), "raw-put");
         puts.load(1).await.unwrap();
-        run_for_a_moment(&cluster, "txn-read").await;
-        run_for_a_moment(&cluster, "sql-point").await;
+        run_briefly(&cluster, "txn-read").await;
+        run_briefly(&cluster, "sql-point").await;
     });
 }
 
 #[test]
-fn gets_are_measured_beside_aggregates_over_all_rows() {
+fn gets_are_measured_during_full_table_aggregates() {
     let cluster = Cluster::start(ApiMode::V1);
     on_one_thread(async {
         let (_, load) = parse_workload("txn-read --clients 8 --keys 500 --seconds 0.1 --warmup 0");
@@ -142,7 +142,7 @@ fn gets_are_measured_beside_aggregates_over_all_rows() {
         let snapshot = client.txn().snapshot(client.txn().timestamp().await.unwrap());
         let rows = snapshot.scan(types::KeyRange::new(first, end), 1000).await.unwrap();
         assert_eq!(rows.len(), 500);
-        let head = Stored::Rows.head(load.value_size).len();
+        let head = TablePart::Rows.header(load.value_size).len();
         let is_negative = |row: &client::Pair| 0x80 <= row.value[head + CHECKSUM_BYTES - 1];
         let negative = rows.into_iter().filter(is_negative).count();
         assert_eq!(count(&target).await, Ok(negative as u64));
@@ -156,53 +156,53 @@ fn gets_are_measured_beside_aggregates_over_all_rows() {
 }
 
 #[test]
-fn no_money_is_lost_and_lost_money_is_found() {
+fn tpcb_audit_passes_and_detects_lost_row() {
     let cluster = Cluster::start(ApiMode::V1);
     on_one_thread(async {
         for line in ["tpcb --branches 2", "tpcb --branches 2 --pessimistic --batch 8"] {
-            let (_, report) = run_for_a_moment(&cluster, line).await;
+            let (_, report) = run_briefly(&cluster, line).await;
             let audit = report.audit.unwrap();
-            assert!(audit.agrees() && audit.found > 0, "{audit}");
+            assert!(audit.is_consistent() && audit.found > 0, "{audit}");
             assert_eq!(audit.sums.len(), 4);
         }
 
         let client = Client::connect(&cluster.endpoints, client::Options::default()).await.unwrap();
-        let mut thief = client.txn().begin().await.unwrap();
-        thief.delete("tinykv-bank:500:2:branches:0000000001").await.unwrap();
-        thief.commit().await.unwrap();
+        let mut tamperer = client.txn().begin().await.unwrap();
+        tamperer.delete("tinykv-bank:500:2:branches:0000000001").await.unwrap();
+        tamperer.commit().await.unwrap();
         let (_, load) = parse_workload("tpcb --branches 2 --keys 500");
         let target = open(TargetName::Tinykv, Workload::Tpcb, &load, &cluster.endpoints).await;
-        let nothing = crate::generator::record::Recorder::new(
+        let empty_recorder = crate::generator::record::Recorder::new(
             crate::generator::record::Loop::Closed,
             crate::generator::clock::now(),
             crate::generator::clock::now(),
         );
-        let audit = target.unwrap().conclude(&nothing.finish()).await.unwrap().unwrap();
-        assert!(!audit.agrees(), "{audit}");
+        let audit = target.unwrap().finish_run(&empty_recorder.finish()).await.unwrap().unwrap();
+        assert!(!audit.is_consistent(), "{audit}");
     });
 }
 
 #[test]
-fn everybody_who_adds_to_a_number_is_counted() {
+fn contention_audit_counts_every_increment() {
     let cluster = Cluster::start(ApiMode::V1);
     on_one_thread(async {
         let (_, load) = parse_workload("txn-write --clients 8 --keys 1 --seconds 0.2 --warmup 0");
         let reached =
-            Reached::connect(&cluster.endpoints, Workload::Contention, &load).await.unwrap();
+            ClusterHandle::connect(&cluster.endpoints, Workload::Contention, &load).await.unwrap();
         for locking in [Locking::Optimistic, Locking::Pessimistic] {
             let target = TxnTarget::open(&reached, Workload::Contention, &load).await.unwrap();
             let target = target.with_locking(locking);
             target.reset_counter().await.unwrap();
-            let measured = measure_some(Workload::Contention, &load, &target).await;
+            let measured = measure_until_nonempty(Workload::Contention, &load, &target).await;
             assert_healthy(&measured);
             let audit = target.audit_counter(&measured.recording).await.unwrap();
-            assert!(audit.agrees() && audit.found > 0, "{locking:?}: {audit}");
+            assert!(audit.is_consistent() && audit.found > 0, "{locking:?}: {audit}");
         }
     });
 }
 
 #[test]
-fn timestamps_are_counted_on_many_streams_and_on_one() {
+fn timestamps_are_measured_on_separate_and_shared_streams() {
     let cluster = Cluster::start(ApiMode::V1);
     let args = TimestampsArgs {
         clients: vec![1, 4],
@@ -210,18 +210,22 @@ fn timestamps_are_counted_on_many_streams_and_on_one() {
         security: Security::default(),
     };
     let report = on_one_thread(timestamps::measure(&args, &cluster.endpoints)).unwrap();
-    let asked = report.steps.iter().map(|step| (step.clients, step.streams, step.together));
-    let one_by_one = (STREAMS * UNDER_WAY, STREAMS, false);
-    assert!(asked.eq([(1, 1, true), (1, 1, true), (4, 4, true), (4, 1, true), one_by_one]));
+    let configurations =
+        report.steps.iter().map(|step| (step.clients, step.streams, step.together));
+    let unbatched = (STREAMS * IN_FLIGHT_PER_STREAM, STREAMS, false);
+    assert!(configurations.eq([(1, 1, true), (1, 1, true), (4, 4, true), (4, 1, true), unbatched]));
     assert!(report.steps.iter().all(|step| 0.0 < step.per_second), "{report}");
 }
 
 #[test]
-fn the_other_kind_of_data_is_refused_before_anything_is_measured() {
+fn key_mode_conflict_is_rejected_before_measuring() {
     let cluster = Cluster::start(ApiMode::V1);
     on_one_thread(async {
-        let (_, report) = run_for_a_moment(&cluster, "ycsb-a").await;
-        assert_eq!(report.setting.transactions, None, "YCSB should default to the raw API on an empty cluster");
+        let (_, report) = run_briefly(&cluster, "ycsb-a").await;
+        assert_eq!(
+            report.setting.transactions, None,
+            "YCSB should default to the raw API on an empty cluster"
+        );
         for line in ["txn-write", "txn-read", "tpcb", "ycsb-a --over txn"] {
             let (workload, load) = parse_workload(line);
             let opened = open(TargetName::Tinykv, workload, &load, &cluster.endpoints).await;

@@ -14,7 +14,7 @@ use types::{
 
 use super::{
     checksum::CHECKSUM_BYTES,
-    keys::Choice,
+    keys::KeyChooser,
     txn_args::{Api, TxnArgs},
     window::{Arrivals, Pace, Plan},
     workload::{Distribution, Workload},
@@ -43,7 +43,7 @@ pub(crate) struct CompareArgs {
     pub(crate) workload: Workload,
     /// Baseline to compare the cluster given by -e against.
     #[arg(long, value_enum, value_name = "BASELINE")]
-    pub(crate) with: PeerName,
+    pub(crate) with: BaselineName,
     /// Number of rounds. Each round measures the cluster once and the baseline once.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) rounds: u32,
@@ -64,7 +64,7 @@ pub(crate) enum TargetName {
 
 /// The baseline that `bench compare` measures the cluster against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum PeerName {
+pub(crate) enum BaselineName {
     /// A gRPC server that stores nothing, which measures RPC overhead alone.
     Echo,
     /// A temporary etcd cluster, started from the etcd binary in PATH.
@@ -75,13 +75,13 @@ pub(crate) enum PeerName {
     TxnRead,
 }
 
-impl PeerName {
+impl BaselineName {
     /// Returns the target that serves this baseline.
     pub(crate) fn target(self) -> TargetName {
         match self {
-            PeerName::Echo => TargetName::Echo,
-            PeerName::Etcd => TargetName::Etcd,
-            PeerName::RawPut | PeerName::TxnRead => TargetName::Tinykv,
+            BaselineName::Echo => TargetName::Echo,
+            BaselineName::Etcd => TargetName::Etcd,
+            BaselineName::RawPut | BaselineName::TxnRead => TargetName::Tinykv,
         }
     }
 }
@@ -207,16 +207,17 @@ impl LoadArgs {
     /// mislead the user.
     fn check_txn_options(&self, workload: Workload) -> Result<(), Error> {
         let txns = &self.txns;
-        let runs_txns = workload.api().or(txns.over) != Some(Api::Raw) && workload.ask().is_none();
+        let runs_txns =
+            workload.api().or(txns.over) != Some(Api::Raw) && workload.read_method().is_none();
         let has_keys = matches!(workload, Workload::TxnWrite | Workload::TxnMixed);
-        for (option, is_given, is_known) in [
+        for (option, is_given, applies) in [
             ("--pessimistic", txns.pessimistic, runs_txns),
             ("--two-phase", txns.two_phase, runs_txns),
             ("--keys-per-txn", txns.keys_per_txn != 1, has_keys),
             ("--across-regions", txns.across_regions.is_some(), has_keys),
             ("--over", txns.over.is_some(), workload.api().is_none()),
         ] {
-            if is_given && !is_known {
+            if is_given && !applies {
                 return Err(Error::Usage(format!("{option} does not apply to {workload}")));
             }
         }
@@ -233,7 +234,10 @@ impl LoadArgs {
             && self.rate.is_none()
             && !self.clients.is_multiple_of(batch)
         {
-            return usage(format!("--clients {} is not a multiple of --batch {batch}", self.clients));
+            return usage(format!(
+                "--clients {} is not a multiple of --batch {batch}",
+                self.clients
+            ));
         }
         Ok(())
     }
@@ -265,11 +269,11 @@ impl LoadArgs {
     }
 
     /// Returns a key chooser for the key distribution of `workload`.
-    pub(crate) fn choice(&self, workload: Workload) -> Choice {
+    pub(crate) fn key_chooser(&self, workload: Workload) -> KeyChooser {
         match self.distribution(workload) {
-            Distribution::Uniform => Choice::uniform(self.keys),
-            Distribution::Zipfian => Choice::zipfian(self.keys),
-            Distribution::Latest => Choice::latest(self.keys),
+            Distribution::Uniform => KeyChooser::uniform(self.keys),
+            Distribution::Zipfian => KeyChooser::zipfian(self.keys),
+            Distribution::Latest => KeyChooser::latest(self.keys),
         }
     }
 }
@@ -324,6 +328,9 @@ fn parse_value_size(text: &str) -> Result<usize, String> {
     let size: ByteSize = text.parse()?;
     match usize::try_from(size.bytes()) {
         Ok(bytes @ CHECKSUM_BYTES..=limits::VALUE_BYTES_MAX) => Ok(bytes),
-        _ => Err(format!("must be in the range {CHECKSUM_BYTES} to {} bytes", limits::VALUE_BYTES_MAX)),
+        _ => Err(format!(
+            "must be in the range {CHECKSUM_BYTES} to {} bytes",
+            limits::VALUE_BYTES_MAX
+        )),
     }
 }

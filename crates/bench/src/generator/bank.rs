@@ -35,7 +35,7 @@ pub(crate) struct Transfer {
 
 impl Transfer {
     /// Generates a random transfer for a bank with the given numbers of accounts and branches.
-    pub(crate) fn draw(accounts: u64, branches: u64, rng: &mut fastrand::Rng) -> Transfer {
+    pub(crate) fn random(accounts: u64, branches: u64, rng: &mut fastrand::Rng) -> Transfer {
         let teller = rng.u64(..branches * TELLERS);
         Transfer {
             account: rng.u64(..accounts),
@@ -91,7 +91,7 @@ impl Bank {
     }
 
     /// Returns the marker key that is written once all initial rows are loaded.
-    pub(crate) fn opened(&self) -> Bytes {
+    pub(crate) fn loaded_marker_key(&self) -> Bytes {
         format!("tinykv-bank:{}:{}:opened", self.accounts, self.branches).into()
     }
 
@@ -153,7 +153,7 @@ pub(crate) struct Audit {
 impl Audit {
     /// Returns true if all table totals match and the number of transactions found is consistent
     /// with the acknowledged and unknown counts.
-    pub(crate) fn agrees(&self) -> bool {
+    pub(crate) fn is_consistent(&self) -> bool {
         let mut sums = self.sums.values();
         let first = sums.next();
         sums.all(|sum| Some(sum) == first)
@@ -183,21 +183,21 @@ mod tests {
     const BANK: Bank = Bank { accounts: 50, branches: 3, row_bytes: 100 };
 
     #[test]
-    fn a_bank_opens_with_all_its_rows_in_order() {
+    fn initial_rows_are_complete_and_sorted() {
         let rows: Vec<(Bytes, Bytes)> = BANK.rows().collect();
         assert_eq!(rows.len() as u64, BANK.row_count());
         assert!(rows.is_sorted());
         assert!(rows.iter().all(|(key, row)| row.len() == 100 && sum_of(key, row) == Ok(0)));
         let other = Bank { accounts: 51, ..BANK };
-        assert_ne!(BANK.opened(), other.opened());
+        assert_ne!(BANK.loaded_marker_key(), other.loaded_marker_key());
     }
 
     #[test]
-    fn transfers_touch_rows_that_are_there() {
+    fn transfers_reference_existing_rows() {
         let rows: BTreeSet<Bytes> = BANK.rows().map(|(key, _)| key).collect();
         let mut rng = fastrand::Rng::with_seed(1);
         for _ in 0..1_000 {
-            let Transfer { account, teller, branch, amount } = Transfer::draw(50, 3, &mut rng);
+            let Transfer { account, teller, branch, amount } = Transfer::random(50, 3, &mut rng);
             for (table, index) in
                 [(Table::Accounts, account), (Table::Tellers, teller), (Table::Branches, branch)]
             {
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_belongs_to_its_key() {
+    fn row_checksum_covers_key_and_payload() {
         let row = row(b"a", -5, 0);
         assert_eq!((row.len(), sum_of(b"a", &row)), (ROW_BYTES, Ok(-5)));
         assert_eq!(sum_of(b"b", &row), Err(OpError::Mismatch));
@@ -218,17 +218,26 @@ mod tests {
     }
 
     #[test]
-    fn an_audit_finds_what_was_lost() {
+    fn audit_detects_partial_lost_and_extra_transactions() {
         let audit = |accounts, history, found| Audit {
             sums: BTreeMap::from([("accounts", accounts), ("history", history)]),
             found,
             acknowledged: 10,
             unknown: 2,
         };
-        assert!(audit(7, 7, 10).agrees() && audit(7, 7, 12).agrees());
-        assert!(!audit(7, 8, 10).agrees(), "audit should detect a partially applied transaction");
-        assert!(!audit(7, 7, 9).agrees(), "audit should detect a lost acknowledged transaction");
-        assert!(!audit(7, 7, 13).agrees(), "audit should detect an unexpected extra transaction");
+        assert!(audit(7, 7, 10).is_consistent() && audit(7, 7, 12).is_consistent());
+        assert!(
+            !audit(7, 8, 10).is_consistent(),
+            "audit should detect a partially applied transaction"
+        );
+        assert!(
+            !audit(7, 7, 9).is_consistent(),
+            "audit should detect a lost acknowledged transaction"
+        );
+        assert!(
+            !audit(7, 7, 13).is_consistent(),
+            "audit should detect an unexpected extra transaction"
+        );
         assert_eq!(
             audit(7, 8, 12).to_string(),
             "12 transactions found, 10 acknowledged, 2 with unknown outcome; accounts 7, history 8"

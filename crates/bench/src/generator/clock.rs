@@ -7,7 +7,10 @@
 use std::time::Instant;
 
 /// Returns the current monotonic time.
-#[expect(clippy::disallowed_methods, reason = "latency is measured in real time, with two clock reads per request")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "latency is measured in real time, with two clock reads per request"
+)]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }

@@ -82,7 +82,7 @@ async fn batch_loop<B: BatchConnection>(
     batch: usize,
     shared: Rc<Shared>,
 ) {
-    let guard = Abandon { connection: &connection, shared: &shared };
+    let guard = AbandonGuard { connection: &connection, shared: &shared };
     let mut free = in_flight;
     let mut ops = Vec::with_capacity(batch);
     let mut completions = Vec::with_capacity(in_flight);
@@ -115,14 +115,14 @@ async fn batch_loop<B: BatchConnection>(
 
 /// A drop guard that records a connection's in-flight requests as unanswered when its loop exits or
 /// is cancelled.
-pub(crate) struct Abandon<'a, B: BatchConnection> {
+pub(crate) struct AbandonGuard<'a, B: BatchConnection> {
     /// The connection that carries the requests.
     pub(crate) connection: &'a B,
     /// The window state in which the requests are recorded.
     pub(crate) shared: &'a Rc<Shared>,
 }
 
-impl<B: BatchConnection> Drop for Abandon<'_, B> {
+impl<B: BatchConnection> Drop for AbandonGuard<'_, B> {
     fn drop(&mut self) {
         let now = clock::now();
         for began in self.connection.abandon() {

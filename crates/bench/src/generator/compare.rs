@@ -68,7 +68,7 @@ impl Round {
 
 /// Describes the baseline of a comparison.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Peer {
+pub(crate) struct BaselineInfo {
     /// The name of the baseline.
     pub(crate) with: &'static str,
     /// The baseline's requests per message, or 0 for unary requests.
@@ -83,7 +83,7 @@ pub(crate) struct Comparison {
     #[serde(flatten)]
     pub(crate) setting: Setting,
     #[serde(flatten)]
-    pub(crate) peer: Peer,
+    pub(crate) peer: BaselineInfo,
     pub(crate) ratio_median: Option<f64>,
     pub(crate) ratio_min: Option<f64>,
     pub(crate) cpu_ratio_median: Option<f64>,
@@ -100,7 +100,7 @@ pub(crate) struct Comparison {
 
 impl Comparison {
     /// Summarises the rounds into a report.
-    pub(crate) fn new(setting: Setting, peer: Peer, rounds: Vec<Round>) -> Comparison {
+    pub(crate) fn new(setting: Setting, peer: BaselineInfo, rounds: Vec<Round>) -> Comparison {
         let noisy_rounds = rounds.iter().filter(|round| round.noisy).count();
         let noisy_left_out = noisy_rounds * 2 <= rounds.len();
         let counted = || rounds.iter().filter(|round| !(round.noisy && noisy_left_out));
@@ -185,7 +185,9 @@ impl fmt::Display for Comparison {
         writeln!(f)?;
         writeln!(
             f,
-            "                   throughput (ops/s)      server CPU per op (us)    p50 latency (us)\n  round     tinykv   baseline   ratio    tinykv  baseline   ratio    tinykv  baseline"
+            "                   throughput (ops/s)      server CPU per op (us)    p50 latency \
+             (us)\n  round     tinykv   baseline   ratio    tinykv  baseline   ratio    tinykv  \
+             baseline"
         )?;
         for round in &self.rounds {
             writeln!(
@@ -203,8 +205,8 @@ impl fmt::Display for Comparison {
                 if round.noisy { "  noisy" } else { "" },
             )?;
         }
-        let (median, least) = (number(self.ratio_median), number(self.ratio_min));
-        writeln!(f, "  throughput   median ratio {median}, minimum {least}")?;
+        let (median, minimum) = (number(self.ratio_median), number(self.ratio_min));
+        writeln!(f, "  throughput   median ratio {median}, minimum {minimum}")?;
         writeln!(f, "  CPU per op   median ratio {}", number(self.cpu_ratio_median))?;
         let (p50, p99) = (number(self.p50_ratio_median), number(self.p99_ratio_median));
         writeln!(f, "  latency      median p50 ratio {p50}, median p99 ratio {p99}")?;
@@ -221,7 +223,7 @@ mod tests {
     use crate::generator::{
         clock,
         measure::Measurement,
-        process::Costs,
+        process::ResourceUsage,
         record::{Loop, Recorder},
     };
 
@@ -233,8 +235,10 @@ mod tests {
         for _ in 0..ops {
             recorder.completed(start, start - Duration::from_micros(latency_us), false, Ok(()));
         }
-        let costs =
-            cpu_us.map(|us| Costs { cpu: Duration::from_micros(us * ops), ..Costs::default() });
+        let costs = cpu_us.map(|us| ResourceUsage {
+            cpu: Duration::from_micros(us * ops),
+            ..ResourceUsage::default()
+        });
         Figures::new(&Measurement {
             recording: recorder.finish(),
             server: costs,
@@ -246,7 +250,7 @@ mod tests {
         })
     }
 
-    const PEER: Peer = Peer { with: "echo", with_batch: 0, with_members: None };
+    const BASELINE: BaselineInfo = BaselineInfo { with: "echo", with_batch: 0, with_members: None };
 
     fn setting() -> Setting {
         Setting {
@@ -276,11 +280,11 @@ mod tests {
                 figures(100, 100, Some(10), 0.0),
             )
         });
-        Comparison::new(setting(), PEER, rounds.collect())
+        Comparison::new(setting(), BASELINE, rounds.collect())
     }
 
     #[test]
-    fn medians_are_those_of_the_rounds_ratios() {
+    fn summary_takes_median_of_round_ratios() {
         let comparison = comparison(&[(90, 0.0), (50, 0.0), (80, 0.0)]);
         assert_eq!(comparison.ratio_median, Some(0.8));
         assert_eq!(comparison.ratio_min, Some(0.5));
@@ -290,14 +294,14 @@ mod tests {
     }
 
     #[test]
-    fn the_median_of_an_even_number_is_the_mean_of_the_middle() {
+    fn median_of_even_count_averages_middle_values() {
         assert_eq!(median(vec![4.0, 1.0, 2.0, 8.0]), Some(3.0));
         assert_eq!(median(vec![7.0]), Some(7.0));
         assert_eq!(median(vec![]), None);
     }
 
     #[test]
-    fn noisy_rounds_are_left_out_while_half_are_quiet() {
+    fn noisy_rounds_are_excluded_unless_they_are_the_majority() {
         let result = comparison(&[(90, 0.0), (10, 2.5), (80, 1.9)]);
         assert_eq!(
             result.rounds.iter().map(|round| round.noisy).collect::<Vec<_>>(),
@@ -315,17 +319,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_has_no_ratio() {
+    fn unknown_values_yield_no_ratio() {
         let round = Round::new(1, figures(10, 1, None, 0.0), figures(0, 1, Some(1), 0.0));
         assert_eq!((round.ratio, round.cpu_ratio), (None, None));
-        let comparison = Comparison::new(setting(), PEER, vec![round]);
+        let comparison = Comparison::new(setting(), BASELINE, vec![round]);
         let json = serde_json::to_value(&comparison).unwrap();
         assert_eq!(json["ratio_median"], serde_json::Value::Null);
         assert!(comparison.to_string().contains("median ratio unknown"));
     }
 
     #[test]
-    fn json_has_the_promised_names() {
+    fn json_field_names_are_stable() {
         let json = serde_json::to_value(comparison(&[(90, 0.0)])).unwrap();
         for name in ["ratio_median", "ratio_min", "cpu_ratio_median", "p50_ratio_median"] {
             assert!(json[name].is_number(), "{name}");

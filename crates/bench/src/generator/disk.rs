@@ -52,7 +52,7 @@ pub(crate) struct DiskArgs {
 
 /// The rate and latency of log fsyncs.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Syncs {
+pub(crate) struct FsyncStats {
     pub(crate) per_second: f64,
     pub(crate) p50_us: u64,
     pub(crate) p99_us: u64,
@@ -64,9 +64,9 @@ pub(crate) struct DiskReport {
     pub(crate) folder: PathBuf,
     pub(crate) seconds: f64,
     /// Log fsyncs with no concurrent writer.
-    pub(crate) alone: Syncs,
+    pub(crate) alone: FsyncStats,
     /// Log fsyncs while the large file is being written.
-    pub(crate) beside: Syncs,
+    pub(crate) beside: FsyncStats,
     /// The write throughput of the large file, in MB/s (10^6 bytes per second).
     pub(crate) mb_per_s: f64,
 }
@@ -89,53 +89,54 @@ pub(crate) async fn run(args: DiskArgs, json: bool) -> Result<(), Error> {
 /// # Errors
 /// Returns `File` on an I/O error, or `Interrupted` if a signal arrives.
 pub(crate) async fn measure_disk(
-    folder: Option<&Path>,
+    directory: Option<&Path>,
     length: Duration,
 ) -> Result<DiskReport, Error> {
-    let folder = folder.map_or_else(std::env::temp_dir, Path::to_path_buf);
-    warn_if_in_memory(&folder);
+    let directory = directory.map_or_else(std::env::temp_dir, Path::to_path_buf);
+    warn_if_in_memory(&directory);
     let measured = tokio::task::spawn_blocking(move || {
-        let failed = |source| Error::File { path: folder.clone(), source };
-        measure(&folder, length).map_err(failed)
+        let failed = |source| Error::File { path: directory.clone(), source };
+        measure(&directory, length).map_err(failed)
     });
     unless_signalled(async {
-        measured
-            .await
-            .map_err(|error| Error::Machine { what: "run the disk benchmark thread", source: io::Error::other(error) })?
+        measured.await.map_err(|error| Error::Os {
+            what: "run the disk benchmark thread",
+            source: io::Error::other(error),
+        })?
     })
     .await
 }
 
-fn measure(folder: &Path, length: Duration) -> io::Result<DiskReport> {
-    let log = nameless(folder)?;
+fn measure(directory: &Path, length: Duration) -> io::Result<DiskReport> {
+    let log = unlinked_file(directory)?;
     for offset in (0..LOG_BYTES).step_by(LOG_WRITE_BYTES) {
         log.write_all_at(&[0; LOG_WRITE_BYTES], offset)?;
     }
     log.sync_all()?;
     let alone = sync_for(&log, length, &Progress::new("idle disk"))?;
 
-    let (file, is_over) = (nameless(folder)?, AtomicBool::new(false));
+    let (file, stop) = (unlinked_file(directory)?, AtomicBool::new(false));
     thread::scope(|scope| {
-        let writer = scope.spawn(|| write_until(&file, &is_over));
+        let writer = scope.spawn(|| write_until(&file, &stop));
         let beside = sync_for(&log, length, &Progress::new("during large write"));
-        is_over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         let mb_per_s = writer.join().map_err(|_| io::Error::other("writer thread panicked"))??;
-        let (folder, seconds) = (folder.to_owned(), length.as_secs_f64());
-        Ok(DiskReport { folder, seconds, alone, beside: beside?, mb_per_s })
+        let (directory, seconds) = (directory.to_owned(), length.as_secs_f64());
+        Ok(DiskReport { folder: directory, seconds, alone, beside: beside?, mb_per_s })
     })
 }
 
 /// Creates a file and unlinks it at once, so its space is freed however the process exits.
-fn nameless(folder: &Path) -> io::Result<File> {
+fn unlinked_file(directory: &Path) -> io::Result<File> {
     let number = FILES.fetch_add(1, Ordering::Relaxed);
-    let path = folder.join(format!("tinykv-bench-disk-{}-{number}", std::process::id()));
+    let path = directory.join(format!("tinykv-bench-disk-{}-{number}", std::process::id()));
     let file = File::options().read(true).write(true).create_new(true).open(&path)?;
     fs::remove_file(&path)?;
     Ok(file)
 }
 
 /// Repeatedly writes a chunk to the log and fsyncs it, for `length`.
-fn sync_for(log: &File, length: Duration, progress: &Progress) -> io::Result<Syncs> {
+fn sync_for(log: &File, length: Duration, progress: &Progress) -> io::Result<FsyncStats> {
     let (mut latencies, mut offset): (Histogram<u64>, _) = (histogram(), 0);
     let began = clock::now();
     while latencies.is_empty() || began.elapsed() < length {
@@ -146,7 +147,7 @@ fn sync_for(log: &File, length: Duration, progress: &Progress) -> io::Result<Syn
         offset = (offset + LOG_WRITE_BYTES as u64) % LOG_BYTES;
         progress.window(began.elapsed(), length, latencies.len(), 0);
     }
-    Ok(Syncs {
+    Ok(FsyncStats {
         per_second: latencies.len() as f64 / began.elapsed().as_secs_f64(),
         p50_us: latencies.value_at_quantile(0.5),
         p99_us: latencies.value_at_quantile(0.99),
@@ -155,16 +156,16 @@ fn sync_for(log: &File, length: Duration, progress: &Progress) -> io::Result<Syn
 
 /// Writes the large file until `stop` is set, and returns the throughput in MB/s. Writes at least
 /// one chunk.
-fn write_until(file: &File, is_over: &AtomicBool) -> io::Result<f64> {
+fn write_until(file: &File, stop: &AtomicBool) -> io::Result<f64> {
     // Use random data, because some disks optimise writes of zeros.
-    let mut piece = vec![0; FILE_WRITE_BYTES];
-    fastrand::Rng::with_seed(1).fill(&mut piece);
+    let mut chunk = vec![0; FILE_WRITE_BYTES];
+    fastrand::Rng::with_seed(1).fill(&mut chunk);
     let (began, mut written) = (clock::now(), 0);
     loop {
-        file.write_all_at(&piece, written % FILE_BYTES)?;
+        file.write_all_at(&chunk, written % FILE_BYTES)?;
         file.sync_data()?;
         written += FILE_WRITE_BYTES as u64;
-        if is_over.load(Ordering::Relaxed) {
+        if stop.load(Ordering::Relaxed) {
             return Ok(written as f64 / 1e6 / began.elapsed().as_secs_f64());
         }
     }
@@ -177,7 +178,7 @@ impl fmt::Display for DiskReport {
         let beside = format!("during {:.0} MB/s write", self.mb_per_s);
         for (what, syncs) in [("idle disk", &self.alone), (beside.as_str(), &self.beside)] {
             let ms = |us: u64| us as f64 / 1e3;
-            let Syncs { per_second, p50_us, p99_us } = *syncs;
+            let FsyncStats { per_second, p50_us, p99_us } = *syncs;
             writeln!(f, "{what:<28} {per_second:>9.0} {:>9.2} {:>9.2}", ms(p50_us), ms(p99_us))?;
         }
         write!(f, "p99 during the large write is {:.1}x the idle p99", self.p99_ratio())
@@ -189,18 +190,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_measurements_have_syncs_and_nothing_stays() {
-        let folder = std::env::temp_dir().join(format!("bench-disk-test-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
-        let report = measure(&folder, Duration::from_millis(50)).unwrap();
+    fn measures_both_phases_and_leaves_no_files() {
+        let directory =
+            std::env::temp_dir().join(format!("bench-disk-test-{}", std::process::id()));
+        fs::create_dir_all(&directory).unwrap();
+        let report = measure(&directory, Duration::from_millis(50)).unwrap();
         assert!(0.0 < report.alone.per_second && 0.0 < report.beside.per_second, "{report:?}");
         assert!(0.0 < report.mb_per_s && 0.0 < report.p99_ratio(), "{report:?}");
-        fs::remove_dir(&folder).expect("directory should be empty");
+        fs::remove_dir(&directory).expect("directory should be empty");
     }
 
     #[test]
-    fn people_see_what_the_large_file_does() {
-        let syncs = |p99_us| Syncs { per_second: 1200.0, p50_us: 800, p99_us };
+    fn report_shows_impact_of_large_write() {
+        let syncs = |p99_us| FsyncStats { per_second: 1200.0, p50_us: 800, p99_us };
         let report = DiskReport {
             folder: "/data".into(),
             seconds: 5.0,

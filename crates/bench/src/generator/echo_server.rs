@@ -71,7 +71,7 @@ impl Echo {
         }
     }
 
-    fn answer(&self, request: request::Request) -> response::Response {
+    fn respond(&self, request: request::Request) -> response::Response {
         use request::request::Cmd as RequestCmd;
         use response::response::Cmd;
         let cmd = match request.cmd {
@@ -84,9 +84,9 @@ impl Echo {
         response::Response { cmd: Some(cmd) }
     }
 
-    fn answer_all(&self, message: BatchCommandsRequest) -> BatchCommandsResponse {
+    fn respond_to_batch(&self, message: BatchCommandsRequest) -> BatchCommandsResponse {
         BatchCommandsResponse {
-            responses: message.requests.into_iter().map(|request| self.answer(request)).collect(),
+            responses: message.requests.into_iter().map(|request| self.respond(request)).collect(),
             request_ids: message.request_ids,
             ..Default::default()
         }
@@ -118,9 +118,9 @@ impl Tikv for Echo {
         request: Request<Streaming<proto::Batch>>,
     ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
         let echo = self.clone();
-        let answers =
-            request.into_inner().map(move |message| Ok(echo.answer_all(message?.decode()?)));
-        Ok(Response::new(Box::pin(answers)))
+        let responses =
+            request.into_inner().map(move |message| Ok(echo.respond_to_batch(message?.decode()?)));
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 
@@ -150,14 +150,14 @@ pub(crate) fn run(args: &EchoServerArgs) -> Result<(), Error> {
     if let Some(workers) = args.workers {
         builder.worker_threads(workers);
     }
-    let machine = |source| Error::Machine { what: "start the echo server", source };
-    let runtime = builder.enable_all().build().map_err(machine)?;
+    let os_error = |source| Error::Os { what: "start the echo server", source };
+    let runtime = builder.enable_all().build().map_err(os_error)?;
     let result = runtime.block_on(async {
         let listen = |source| Error::Listen { address: args.listen.to_string(), source };
         let listener = TcpListener::bind(args.listen).await.map_err(listen)?;
         let address: SocketAddr = listener.local_addr().map_err(listen)?;
         let mut stdout = std::io::stdout();
-        writeln!(stdout, "{address}").and_then(|()| stdout.flush()).map_err(machine)?;
+        writeln!(stdout, "{address}").and_then(|()| stdout.flush()).map_err(os_error)?;
         let serve = tokio::spawn(serve(listener, Echo::new(args.value_size)));
         if args.until_stdin_ends {
             // The pipe closes when the parent process exits, even if it crashes.
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fixed_value_verifies_under_every_key() {
+    fn fixed_value_verifies_for_every_key() {
         let echo = Echo::new(256);
         let dataset = Dataset::new(b"", 10, 256).with_fixed_value();
         assert_eq!(echo.get().value.len(), 256);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_of_a_batch_is_answered_under_its_id() {
+    fn batch_responses_match_request_ids() {
         let commands = [
             Some(request::request::Cmd::RawGet(RawGetRequest::default())),
             Some(request::request::Cmd::RawPut(RawPutRequest::default())),
@@ -205,9 +205,9 @@ mod tests {
             request_ids: vec![7, 9, 5, 8],
             client_send_time_ns: 0,
         };
-        let answers = Echo::new(16).answer_all(message);
-        assert_eq!(answers.request_ids, [7, 9, 5, 8]);
-        let [get, put, read, unknown] = &answers.responses[..] else { panic!("{answers:?}") };
+        let responses = Echo::new(16).respond_to_batch(message);
+        assert_eq!(responses.request_ids, [7, 9, 5, 8]);
+        let [get, put, read, unknown] = &responses.responses[..] else { panic!("{responses:?}") };
         assert!(matches!(get.cmd, Some(response::response::Cmd::RawGet(_))));
         assert!(matches!(put.cmd, Some(response::response::Cmd::RawPut(_))));
         assert!(matches!(read.cmd, Some(response::response::Cmd::Get(_))));

@@ -19,7 +19,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
     checksum::{CHECKSUM_BYTES, checksum},
-    sql::Stored,
+    sql::TablePart,
     zipf::Zipf,
 };
 use crate::error::OpError;
@@ -51,19 +51,19 @@ const ARENA_BYTES: usize = 64 << 10;
 
 /// The format of a dataset's keys.
 #[derive(Clone, Debug)]
-enum Form {
+enum KeyFormat {
     /// The given prefix, followed by [`NAME`] and the key's index.
     Named(Bytes),
     /// The row keys or index keys of a SQL table.
-    Table(Stored),
+    Table(TablePart),
 }
 
-impl Form {
+impl KeyFormat {
     /// Appends the key with the given index to `out`.
     fn write_key(&self, index: u64, out: &mut Vec<u8>) {
         match self {
-            Form::Table(stored) => stored.write_key(index, out),
-            Form::Named(prefix) => {
+            KeyFormat::Table(part) => part.write_key(index, out),
+            KeyFormat::Named(prefix) => {
                 let start = out.len();
                 out.extend_from_slice(prefix);
                 out.extend_from_slice(NAME);
@@ -80,9 +80,9 @@ impl Form {
 pub(crate) struct Dataset {
     keys: Bytes,
     key_bytes: usize,
-    form: Form,
+    format: KeyFormat,
     /// The row header that precedes the checksum in every value. Empty unless values are SQL rows.
-    head: Bytes,
+    header: Bytes,
     /// The exclusive upper bound of all benchmark keys, including those of larger datasets.
     end: Bytes,
     count: u64,
@@ -97,30 +97,48 @@ impl Dataset {
     /// bytes. `count` must be at least 1 and `value_bytes` at least [`CHECKSUM_BYTES`].
     pub(crate) fn new(prefix: &[u8], count: u64, value_bytes: usize) -> Dataset {
         let end = types::key::prefix_end(&[prefix, NAME].concat()).into();
-        let form = Form::Named(Bytes::copy_from_slice(prefix));
-        Dataset::with_form(form, Bytes::new(), end, count, value_bytes)
+        let format = KeyFormat::Named(Bytes::copy_from_slice(prefix));
+        Dataset::with_format(format, Bytes::new(), end, count, value_bytes)
     }
 
     /// Creates a dataset stored in a SQL table. Index entries ignore `value_bytes` and always have
     /// values of [`ENTRY_BYTES`] bytes.
-    pub(crate) fn of_table(stored: Stored, count: u64, value_bytes: usize) -> Dataset {
-        let value_bytes = if stored == Stored::Entries { ENTRY_BYTES } else { value_bytes };
+    pub(crate) fn of_table(part: TablePart, count: u64, value_bytes: usize) -> Dataset {
+        let value_bytes = if part == TablePart::IndexEntries { ENTRY_BYTES } else { value_bytes };
         let mut end = Vec::new();
-        stored.write_key(KEYS_END, &mut end);
-        let head = stored.head(value_bytes);
-        Dataset::with_form(Form::Table(stored), head, end.into(), count, value_bytes)
+        part.write_key(KEYS_END, &mut end);
+        let header = part.header(value_bytes);
+        Dataset::with_format(KeyFormat::Table(part), header, end.into(), count, value_bytes)
     }
 
-    fn with_form(form: Form, head: Bytes, end: Bytes, count: u64, value_bytes: usize) -> Dataset {
-        assert!(count >= 1 && value_bytes >= CHECKSUM_BYTES, "dataset needs at least one key and values large enough for a checksum");
+    fn with_format(
+        format: KeyFormat,
+        header: Bytes,
+        end: Bytes,
+        count: u64,
+        value_bytes: usize,
+    ) -> Dataset {
+        assert!(
+            count >= 1 && value_bytes >= CHECKSUM_BYTES,
+            "dataset needs at least one key and values large enough for a checksum"
+        );
         let mut keys = Vec::new();
-        form.write_key(0, &mut keys);
+        format.write_key(0, &mut keys);
         let key_bytes = keys.len();
         keys.reserve_exact((count as usize - 1) * key_bytes);
         for index in 1..count {
-            form.write_key(index, &mut keys);
+            format.write_key(index, &mut keys);
         }
-        Dataset { keys: keys.into(), key_bytes, form, head, end, count, value_bytes, fixed: None }
+        Dataset {
+            keys: keys.into(),
+            key_bytes,
+            format,
+            header,
+            end,
+            count,
+            value_bytes,
+            fixed: None,
+        }
     }
 
     /// Makes the dataset expect the value of key 0 for every key.
@@ -139,10 +157,10 @@ impl Dataset {
     }
 
     /// Returns the part of the SQL table that holds the dataset, or `None` for plain keys.
-    pub(crate) fn stored(&self) -> Option<Stored> {
-        match self.form {
-            Form::Named(_) => None,
-            Form::Table(stored) => Some(stored),
+    pub(crate) fn table_part(&self) -> Option<TablePart> {
+        match self.format {
+            KeyFormat::Named(_) => None,
+            KeyFormat::Table(part) => Some(part),
         }
     }
 
@@ -151,7 +169,7 @@ impl Dataset {
     pub(crate) fn key(&self, index: u64) -> Bytes {
         if self.count <= index {
             let mut key = Vec::with_capacity(self.key_bytes);
-            self.form.write_key(index, &mut key);
+            self.format.write_key(index, &mut key);
             return key.into();
         }
         let start = index as usize * self.key_bytes;
@@ -165,13 +183,13 @@ impl Dataset {
 
     /// Checks a "not found" result for `key`. This is an error for a loaded key. It is acceptable
     /// for a later key, whose insert may still be in flight.
-    pub(crate) fn absent(&self, key: &[u8]) -> Result<(), OpError> {
+    pub(crate) fn verify_absent(&self, key: &[u8]) -> Result<(), OpError> {
         if *key <= self.key(self.count - 1)[..] { Err(OpError::Missing) } else { Ok(()) }
     }
 
     /// Verifies that `value` is intact and was written for `key`.
     pub(crate) fn verify(&self, key: &[u8], value: &[u8]) -> Result<(), OpError> {
-        match value.strip_prefix(&self.head[..]) {
+        match value.strip_prefix(&self.header[..]) {
             Some(value) => self.verify_bare(key, value),
             None => Err(OpError::Mismatch),
         }
@@ -199,13 +217,13 @@ pub(crate) struct Values {
     arena: BytesMut,
     payload_bytes: usize,
     /// The row header to prepend to every value.
-    head: Bytes,
+    header: Bytes,
 }
 
 impl Values {
     /// Creates a builder for the values of `dataset`.
     pub(crate) fn of(dataset: &Dataset, rng: &mut fastrand::Rng) -> Values {
-        Values { head: dataset.head.clone(), ..Values::new(dataset.value_bytes, rng) }
+        Values { header: dataset.header.clone(), ..Values::new(dataset.value_bytes, rng) }
     }
 
     /// Creates a builder for values of `value_bytes` bytes, which must be at least
@@ -214,19 +232,19 @@ impl Values {
         let payload_bytes = value_bytes - CHECKSUM_BYTES;
         let mut pool = vec![0; POOL_BYTES + payload_bytes];
         rng.fill(&mut pool);
-        Values { pool, arena: BytesMut::new(), payload_bytes, head: Bytes::new() }
+        Values { pool, arena: BytesMut::new(), payload_bytes, header: Bytes::new() }
     }
 
     /// Builds a random value with a valid checksum for `key`.
     pub(crate) fn build(&mut self, key: &[u8], rng: &mut fastrand::Rng) -> Bytes {
         let offset = rng.usize(..POOL_BYTES);
         let payload = &self.pool[offset..offset + self.payload_bytes];
-        let len = self.head.len() + CHECKSUM_BYTES + payload.len();
+        let len = self.header.len() + CHECKSUM_BYTES + payload.len();
         if self.arena.capacity() < len {
             // `reserve` reuses the current chunk if all values sliced from it have been dropped.
             self.arena.reserve(ARENA_BYTES.max(len));
         }
-        self.arena.put_slice(&self.head);
+        self.arena.put_slice(&self.header);
         self.arena.put_u32_le(checksum(key, payload));
         self.arena.put_slice(payload);
         self.arena.split().freeze()
@@ -235,7 +253,7 @@ impl Values {
 
 /// Chooses the key for the next operation.
 #[derive(Clone, Debug)]
-pub(crate) enum Choice {
+pub(crate) enum KeyChooser {
     /// All keys are equally likely.
     Uniform {
         /// The number of keys.
@@ -266,40 +284,40 @@ pub(crate) enum Choice {
     },
 }
 
-impl Choice {
+impl KeyChooser {
     /// Creates a uniform chooser over `count` keys.
-    pub(crate) fn uniform(count: u64) -> Choice {
-        Choice::Uniform { count }
+    pub(crate) fn uniform(count: u64) -> KeyChooser {
+        KeyChooser::Uniform { count }
     }
 
     /// Creates a chooser that divides `count` keys into `parts` partitions and takes one key from
     /// each in turn.
-    pub(crate) fn round_robin(count: u64, parts: u64) -> Choice {
+    pub(crate) fn round_robin(count: u64, parts: u64) -> KeyChooser {
         let part = (count / parts.clamp(1, count)).max(1);
-        Choice::RoundRobin { count, part, taken: Cell::new(0) }
+        KeyChooser::RoundRobin { count, part, taken: Cell::new(0) }
     }
 
     /// Creates a Zipfian chooser (exponent 0.99) whose hot keys are scattered over the key range.
-    pub(crate) fn zipfian(count: u64) -> Choice {
-        Choice::Zipfian { count, ranks: Zipf::new(count, ZIPF_EXPONENT) }
+    pub(crate) fn zipfian(count: u64) -> KeyChooser {
+        KeyChooser::Zipfian { count, ranks: Zipf::new(count, ZIPF_EXPONENT) }
     }
 
     /// Creates a Zipfian chooser (exponent 0.99) that favours the newest keys, which have the
     /// highest indexes.
-    pub(crate) fn latest(count: u64) -> Choice {
-        Choice::Latest { count, ranks: Zipf::new(count, ZIPF_EXPONENT) }
+    pub(crate) fn latest(count: u64) -> KeyChooser {
+        KeyChooser::Latest { count, ranks: Zipf::new(count, ZIPF_EXPONENT) }
     }
 
     /// Returns the index of the next key.
     pub(crate) fn index(&self, rng: &mut fastrand::Rng) -> u64 {
         match self {
-            Choice::Uniform { count } => rng.u64(..*count),
-            Choice::RoundRobin { count, part, taken } => {
+            KeyChooser::Uniform { count } => rng.u64(..*count),
+            KeyChooser::RoundRobin { count, part, taken } => {
                 let at = taken.replace(taken.get() + 1) * part;
                 (at + at / count) % count
             }
-            Choice::Zipfian { count, ranks } => (ranks.rank(rng) - 1) * SPREAD % count,
-            Choice::Latest { count, ranks } => count - ranks.rank(rng),
+            KeyChooser::Zipfian { count, ranks } => (ranks.rank(rng) - 1) * SPREAD % count,
+            KeyChooser::Latest { count, ranks } => count - ranks.rank(rng),
         }
     }
 }
@@ -311,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_have_forty_bytes_and_sort_by_number() {
+    fn keys_are_forty_bytes_and_sort_by_index() {
         let dataset = Dataset::new(b"r\0\0\0", 1_001, 16);
         let keys: Vec<Bytes> = (0..dataset.count()).map(|index| dataset.key(index)).collect();
         assert!(keys.is_sorted());
@@ -330,18 +348,18 @@ mod tests {
     }
 
     #[test]
-    fn keys_beyond_the_last_follow_it_and_may_be_absent() {
+    fn inserted_keys_sort_last_and_may_be_absent() {
         let (small, large) = (Dataset::new(b"x", 8, 16), Dataset::new(b"x", 1_001, 16));
         assert_eq!(small.key(1_000), large.key(1_000));
         assert!(small.key(1_000) < small.end());
-        assert_eq!(small.absent(&small.key(7)), Err(OpError::Missing));
-        assert_eq!(small.absent(&small.key(8)), Ok(()));
+        assert_eq!(small.verify_absent(&small.key(7)), Err(OpError::Missing));
+        assert_eq!(small.verify_absent(&small.key(8)), Ok(()));
     }
 
     #[test]
-    fn a_table_has_keys_in_order_and_values_that_fit_them() {
-        for stored in [Stored::Rows, Stored::Entries] {
-            let dataset = Dataset::of_table(stored, 300, 100);
+    fn table_keys_are_sorted_and_values_verify() {
+        for part in [TablePart::Rows, TablePart::IndexEntries] {
+            let dataset = Dataset::of_table(part, 300, 100);
             let keys: Vec<Bytes> = (0..=300).map(|index| dataset.key(index)).collect();
             assert!(keys.is_sorted() && keys[300] < dataset.end());
             let mut rng = fastrand::Rng::with_seed(3);
@@ -353,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_fits_its_key_and_no_other() {
+    fn verify_rejects_wrong_key_and_corrupt_value() {
         let dataset = Dataset::new(b"", 10, 256);
         let mut rng = fastrand::Rng::with_seed(3);
         let mut values = Values::new(256, &mut rng);
@@ -363,16 +381,19 @@ mod tests {
         dataset.verify(&one, &value).unwrap();
         assert!(dataset.verify(&two, &value).is_err());
         for position in [0, 3, 4, 255] {
-            let mut damaged = value.to_vec();
-            damaged[position] ^= 1;
-            assert!(dataset.verify(&one, &damaged).is_err(), "bit flip in byte {position} was not detected");
+            let mut corrupt = value.to_vec();
+            corrupt[position] ^= 1;
+            assert!(
+                dataset.verify(&one, &corrupt).is_err(),
+                "bit flip in byte {position} was not detected"
+            );
         }
         assert!(dataset.verify(&one, &value[..255]).is_err());
         assert!(dataset.verify(&one, b"").is_err());
     }
 
     #[test]
-    fn values_stay_right_while_the_arena_moves_on() {
+    fn values_stay_valid_across_arena_chunks() {
         let dataset = Dataset::new(b"", 1_000, 300);
         let mut rng = fastrand::Rng::with_seed(3);
         let mut values = Values::new(300, &mut rng);
@@ -385,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shortest_value_is_its_checksum() {
+    fn minimum_value_is_only_a_checksum() {
         let dataset = Dataset::new(b"", 1, CHECKSUM_BYTES);
         let mut rng = fastrand::Rng::with_seed(3);
         let value = Values::new(CHECKSUM_BYTES, &mut rng).build(&dataset.key(0), &mut rng);
@@ -394,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fixed_value_belongs_to_key_zero() {
+    fn fixed_value_verifies_against_key_zero() {
         let plain = Dataset::new(b"", 10, 64);
         let mut rng = fastrand::Rng::with_seed(3);
         let value = Values::new(64, &mut rng).build(&plain.key(0), &mut rng);
@@ -412,34 +433,42 @@ mod tests {
     }
 
     #[test]
-    fn round_robin_takes_every_key_and_changes_the_part_each_time() {
-        let choice = Choice::round_robin(100, 20);
+    fn round_robin_visits_all_keys_across_partitions() {
+        let chooser = KeyChooser::round_robin(100, 20);
         let mut rng = fastrand::Rng::with_seed(9);
-        let taken: Vec<u64> = (0..100).map(|_| choice.index(&mut rng)).collect();
+        let taken: Vec<u64> = (0..100).map(|_| chooser.index(&mut rng)).collect();
         assert_eq!(taken[..3], [0, 5, 10]);
-        assert_eq!(taken[19..22], [95, 1, 6], "second pass should take the next key of each partition");
+        assert_eq!(
+            taken[19..22],
+            [95, 1, 6],
+            "second pass should take the next key of each partition"
+        );
         assert_eq!(taken.iter().copied().collect::<BTreeSet<_>>().len(), 100);
-        let one = Choice::round_robin(7, 1_000);
-        assert!((0..50).all(|_| one.index(&mut rng) < 7), "index should stay in bounds with more partitions than keys");
+        let one = KeyChooser::round_robin(7, 1_000);
+        assert!(
+            (0..50).all(|_| one.index(&mut rng) < 7),
+            "index should stay in bounds with more partitions than keys"
+        );
     }
 
     #[test]
-    fn choices_repeat_with_the_seed_and_stay_in_bounds() {
-        for choice in [Choice::uniform(100), Choice::zipfian(100), Choice::latest(100)] {
-            let draw = || {
+    fn choosers_are_deterministic_and_in_bounds() {
+        for chooser in [KeyChooser::uniform(100), KeyChooser::zipfian(100), KeyChooser::latest(100)]
+        {
+            let sample = || {
                 let mut rng = fastrand::Rng::with_seed(9);
-                (0..1_000).map(|_| choice.index(&mut rng)).collect::<Vec<_>>()
+                (0..1_000).map(|_| chooser.index(&mut rng)).collect::<Vec<_>>()
             };
-            assert_eq!(draw(), draw());
-            assert!(draw().iter().all(|index| *index < 100));
+            assert_eq!(sample(), sample());
+            assert!(sample().iter().all(|index| *index < 100));
         }
     }
 
     #[test]
-    fn the_newest_key_is_the_hottest_of_the_latest() {
-        let (choice, mut rng) = (Choice::latest(100), fastrand::Rng::with_seed(9));
+    fn latest_distribution_favours_newest_key() {
+        let (chooser, mut rng) = (KeyChooser::latest(100), fastrand::Rng::with_seed(9));
         let mut counts = [0; 100];
-        (0..10_000).for_each(|_| counts[choice.index(&mut rng) as usize] += 1);
+        (0..10_000).for_each(|_| counts[chooser.index(&mut rng) as usize] += 1);
         assert_eq!(counts.iter().max(), Some(&counts[99]));
         assert!(counts[..50].iter().sum::<u32>() < counts[50..].iter().sum());
     }

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 
 use super::{
     clock, interrupt, metrics,
-    process::{self, Costs, MachineTicks},
+    process::{self, MachineTicks, ResourceUsage},
     progress::Progress,
     record::{Loop, Recorder, Recording},
     target::Target,
@@ -28,7 +28,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The maximum number of times to yield to the runtime while waiting for cancelled tasks to be
 /// dropped.
-const CANCEL_TURNS: usize = 10_000;
+const CANCEL_YIELDS_MAX: usize = 10_000;
 
 /// The results of one window, including resource usage.
 #[derive(Clone, Debug)]
@@ -36,9 +36,9 @@ pub(crate) struct Measurement {
     /// Request counts, latencies and errors.
     pub(crate) recording: Recording,
     /// The servers' resource usage, or `None` if their processes are unknown.
-    pub(crate) server: Option<Costs>,
+    pub(crate) server: Option<ResourceUsage>,
     /// The load generator's own resource usage.
-    pub(crate) client: Option<Costs>,
+    pub(crate) client: Option<ResourceUsage>,
     /// Server fsyncs per successful write, or `None` if the metric is unavailable or nothing was
     /// written.
     pub(crate) syncs_per_put: Option<f64>,
@@ -86,8 +86,8 @@ pub(crate) async fn measure(
     }
 
     let conflicts_before = target.conflicts();
-    let server_before = process::costs(&servers.pids);
-    let client_before = process::costs(&[std::process::id()]);
+    let server_before = process::usage(&servers.pids);
+    let client_before = process::usage(&[std::process::id()]);
     let machine_before = MachineTicks::read();
     while !interrupted && clock::now() < end {
         let next = (clock::now() + PROGRESS_INTERVAL).min(end);
@@ -103,12 +103,12 @@ pub(crate) async fn measure(
             recorder.errors(),
         );
     }
-    let server_after = process::costs(&servers.pids);
+    let server_after = process::usage(&servers.pids);
     let conflicts_after = target.conflicts();
-    let client_after = process::costs(&[std::process::id()]);
+    let client_after = process::usage(&[std::process::id()]);
     let machine_after = MachineTicks::read();
     if interrupted {
-        shared.record(|recorder| recorder.cut(clock::now()));
+        shared.record(|recorder| recorder.end_early(clock::now()));
     }
     stop(&shared, workers, GRACE).await;
 
@@ -127,8 +127,8 @@ pub(crate) async fn measure(
     };
     Ok(Measurement {
         recording,
-        server: Costs::between(server_before, server_after),
-        client: Costs::between(client_before, client_after),
+        server: ResourceUsage::between(server_before, server_after),
+        client: ResourceUsage::between(client_before, client_after),
         syncs_per_put,
         conflicts: Option::zip(conflicts_before, conflicts_after)
             .map(|(before, after)| after.saturating_sub(before)),
@@ -141,26 +141,26 @@ pub(crate) async fn measure(
 /// or a signal arrives. Any that remain are cancelled.
 async fn stop(shared: &Rc<Shared>, workers: Vec<JoinHandle<()>>, grace: Duration) {
     shared.stopped.set(true);
-    let impatient = async {
+    let grace_expired = async {
         tokio::select! {
             () = tokio::time::sleep(grace) => {}
             () = interrupt::signalled() => {}
         }
     };
-    tokio::pin!(impatient);
-    let mut patience = true;
+    tokio::pin!(grace_expired);
+    let mut within_grace = true;
     for mut worker in workers {
-        if patience {
+        if within_grace {
             tokio::select! {
                 _ = &mut worker => continue,
-                () = &mut impatient => patience = false,
+                () = &mut grace_expired => within_grace = false,
             }
         }
         worker.abort();
     }
     // The runtime drops cancelled tasks asynchronously. Wait for that, because dropping a task
     // records its requests as unanswered.
-    for _ in 0..CANCEL_TURNS {
+    for _ in 0..CANCEL_YIELDS_MAX {
         if Rc::strong_count(shared) == 1 {
             break;
         }

@@ -20,8 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn syncs(servers: &Servers) -> Option<f64> {
     let (mut sum, addresses) = (0.0, &servers.status);
     for address in addresses {
-        let asked = http::ask(&servers.security, address, "GET /metrics", "", TIMEOUT);
-        let text = asked.await.ok()?.body;
+        let request = http::send(&servers.security, address, "GET /metrics", "", TIMEOUT);
+        let text = request.await.ok()?.body;
         sum += SYNC_COUNTERS.iter().find_map(|name| counter(&text, name))?;
     }
     (!addresses.is_empty()).then_some(sum)
@@ -46,10 +46,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_are_summed_over_their_labels() {
-        let text = "# HELP tinykv_storage_syncs_total Syncs.\n# TYPE tinykv_storage_syncs_total counter\n\
-            tinykv_storage_syncs_total{store=\"1\",what=\"a}b\"} 40\ntinykv_storage_syncs_total{store=\"2\"} 2 1700000000\n\
-            tinykv_storage_syncs_total_other 1000\nplain_total 7\n";
+    fn counter_sums_all_label_sets() {
+        let text = "# HELP tinykv_storage_syncs_total Syncs.\n\
+             # TYPE tinykv_storage_syncs_total counter\n\
+             tinykv_storage_syncs_total{store=\"1\",what=\"a}b\"} 40\n\
+             tinykv_storage_syncs_total{store=\"2\"} 2 1700000000\n\
+             tinykv_storage_syncs_total_other 1000\n\
+             plain_total 7\n";
         assert_eq!(counter(text, "tinykv_storage_syncs_total"), Some(42.0));
         assert_eq!(counter(text, "plain_total"), Some(7.0));
         assert_eq!(counter(text, "missing_total"), None);

@@ -8,15 +8,16 @@ use super::{
     args::{LoadArgs, TargetName},
     keys::Dataset,
     target::{
-        Target, echo,
+        Target,
+        cluster::ClusterHandle,
+        echo,
         etcd::{EtcdTarget, Reads},
-        reach::Reached,
         snapshot::SnapshotReads,
         tikv::{TikvOptions, TikvTarget},
         txn::TxnTarget,
     },
     txn_args::Api,
-    workload::{Ask, Workload},
+    workload::{ReadMethod, Workload},
 };
 use crate::error::Error;
 
@@ -29,7 +30,7 @@ pub(crate) async fn open(
 ) -> Result<Box<dyn Target>, Error> {
     let mut load = load.clone();
     if name == TargetName::Tinykv && workload.api() != Some(Api::Raw) {
-        let cluster = Reached::connect(endpoints, workload, &load).await?;
+        let cluster = ClusterHandle::connect(endpoints, workload, &load).await?;
         if cluster.api_of(workload, &load)? == Api::Txn {
             return open_transactional(&cluster, endpoints, workload, &load).await;
         }
@@ -40,7 +41,7 @@ pub(crate) async fn open(
     let target: Box<dyn Target> = match name {
         TargetName::Tinykv => Box::new(open_cluster(load, endpoints).await?),
         TargetName::Echo => {
-            let reads = (workload == Workload::TxnRead).then(SnapshotReads::of_nothing);
+            let reads = (workload == Workload::TxnRead).then(SnapshotReads::for_echo);
             let (connections, batch) = (load.connections(), load.batch);
             Box::new(echo::open(dataset(), connections, batch, load.echo_workers, reads)?)
         }
@@ -80,26 +81,26 @@ pub(crate) async fn open_gets(
     load: &LoadArgs,
     endpoints: &[String],
 ) -> Result<TikvTarget, Error> {
-    let cluster = Reached::connect(endpoints, workload, load).await?;
+    let cluster = ClusterHandle::connect(endpoints, workload, load).await?;
     cluster.api_of(Workload::TxnRead, load)?;
-    open_reads(&cluster, endpoints, workload, load, Ask::Get).await
+    open_reads(&cluster, endpoints, workload, load, ReadMethod::Get).await
 }
 
 /// Opens the cluster for a transactional workload, and loads the dataset if the workload reads it.
 async fn open_transactional(
-    cluster: &Reached,
+    cluster: &ClusterHandle,
     endpoints: &[String],
     workload: Workload,
     load: &LoadArgs,
 ) -> Result<Box<dyn Target>, Error> {
-    if let Some(ask) = workload.ask() {
-        return Ok(Box::new(open_reads(cluster, endpoints, workload, load, ask).await?));
+    if let Some(read_method) = workload.read_method() {
+        return Ok(Box::new(open_reads(cluster, endpoints, workload, load, read_method).await?));
     }
     Ok(Box::new(open_txns(cluster, workload, load).await?))
 }
 
 async fn open_txns(
-    cluster: &Reached,
+    cluster: &ClusterHandle,
     workload: Workload,
     load: &LoadArgs,
 ) -> Result<TxnTarget, Error> {
@@ -113,14 +114,14 @@ async fn open_txns(
 /// Opens the cluster as a target that reads the keys of `workload` from a current snapshot using
 /// `read_method`.
 async fn open_reads(
-    cluster: &Reached,
+    cluster: &ClusterHandle,
     endpoints: &[String],
     workload: Workload,
     load: &LoadArgs,
-    ask: Ask,
+    read_method: ReadMethod,
 ) -> Result<TikvTarget, Error> {
     let target = open_txns(cluster, workload, load).await?;
     let options = TikvOptions { api: cluster.api_mode(), ..TikvOptions::new(endpoints, load) };
     let snapshot = target.snapshot().await?;
-    TikvTarget::open_snapshot(options, target.dataset(), snapshot, ask).await
+    TikvTarget::open_snapshot(options, target.dataset(), snapshot, read_method).await
 }

@@ -28,7 +28,7 @@ use tokio::{
 
 use super::{
     clock,
-    closed_loop::Abandon,
+    closed_loop::AbandonGuard,
     target::{BatchConnection, Connection},
     window::{Arrivals, Shared},
 };
@@ -105,11 +105,11 @@ impl Pacer {
     fn release(
         &mut self,
         now: Instant,
-        room: usize,
+        free_slots: usize,
         release: &mut Vec<Instant>,
         shed: &mut Vec<Instant>,
     ) {
-        while release.len() < room && self.schedule.next_due() <= now {
+        while release.len() < free_slots && self.schedule.next_due() <= now {
             release.push(self.schedule.next_due());
             self.schedule.advance();
         }
@@ -127,7 +127,7 @@ impl Pacer {
     }
 
     /// Returns the due times of all requests that were due before `end` but never released.
-    fn rest(mut self, end: Instant) -> impl Iterator<Item = Instant> {
+    fn unreleased(mut self, end: Instant) -> impl Iterator<Item = Instant> {
         std::iter::from_fn(move || {
             let due = self.schedule.next_due();
             self.schedule.advance();
@@ -152,8 +152,8 @@ async fn pace(
         tick.tick().await;
         // A late tick must not start requests that were due after the window ended.
         let now = clock::now().min(shared.end());
-        let room = outstanding_max.saturating_sub(shared.in_flight());
-        pacer.release(now, room, &mut release, &mut shed);
+        let free_slots = outstanding_max.saturating_sub(shared.in_flight());
+        pacer.release(now, free_slots, &mut release, &mut shed);
         shared.record(|recorder| shed.drain(..).for_each(|due| recorder.shed(due)));
         if !release.is_empty() {
             begin(&release);
@@ -162,7 +162,7 @@ async fn pace(
     }
     let now = clock::now();
     shared.record(|recorder| {
-        pacer.rest(recorder.end()).for_each(|due| recorder.never_began(now, due))
+        pacer.unreleased(recorder.end()).for_each(|due| recorder.never_began(now, due))
     });
 }
 
@@ -218,7 +218,7 @@ pub(crate) fn batches<B: BatchConnection>(
             Rc::new(Lane {
                 connection,
                 in_flight: Cell::new(0),
-                last: Cell::new(false),
+                closed: Cell::new(false),
                 changed: Notify::new(),
             })
         })
@@ -241,7 +241,7 @@ pub(crate) fn batches<B: BatchConnection>(
         })
         .await;
         for lane in &lanes {
-            lane.last.set(true);
+            lane.closed.set(true);
             lane.changed.notify_one();
         }
     }));
@@ -253,15 +253,15 @@ struct Lane<B> {
     connection: B,
     in_flight: Cell<usize>,
     /// Set once no more requests will be started on this connection.
-    last: Cell<bool>,
+    closed: Cell<bool>,
     changed: Notify,
 }
 
 /// Records a connection's completed requests until the lane is closed and has none in flight.
 async fn drain<B: BatchConnection>(lane: Rc<Lane<B>>, shared: Rc<Shared>) {
-    let _guard = Abandon { connection: &lane.connection, shared: &shared };
+    let _guard = AbandonGuard { connection: &lane.connection, shared: &shared };
     let mut completions = Vec::new();
-    while !lane.last.get() || lane.in_flight.get() > 0 {
+    while !lane.closed.get() || lane.in_flight.get() > 0 {
         tokio::select! {
             () = lane.connection.completed(&mut completions) => {}
             () = lane.changed.notified() => {}
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn poisson_arrivals_have_the_rate_and_its_spread() {
+    fn poisson_arrivals_have_expected_mean_and_variance() {
         let schedule = |seed| Schedule::new(Arrivals::Poisson, 1_000.0, seed, clock::now());
         let times = due_times(schedule(5), 100_001);
         let gaps: Vec<f64> =
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_of_the_pacer_is_charged_to_every_request_that_was_due() {
+    fn pacer_stall_is_charged_to_every_due_request() {
         let start = clock::now();
         let mut pacer = Pacer::new(Schedule::new(Arrivals::Constant, 1_000.0, 1, start));
         let (mut release, mut shed) = (Vec::new(), Vec::new());
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_without_room_are_shed_once_and_begin_later_with_their_own_time() {
+    fn shed_requests_are_counted_once_and_keep_due_times() {
         let start = clock::now();
         let mut pacer = Pacer::new(Schedule::new(Arrivals::Poisson, 1_000.0, 1, start));
         let (mut release, mut shed) = (Vec::new(), Vec::new());
@@ -357,11 +357,11 @@ mod tests {
     }
 
     #[test]
-    fn what_never_began_is_known_at_the_end() {
+    fn unreleased_requests_are_reported_at_end() {
         let start = clock::now();
         let mut pacer = Pacer::new(Schedule::new(Arrivals::Constant, 1_000.0, 1, start));
         pacer.release(start + ms(9), 4, &mut Vec::new(), &mut Vec::new());
-        let rest: Vec<Instant> = pacer.rest(start + ms(10)).collect();
+        let rest: Vec<Instant> = pacer.unreleased(start + ms(10)).collect();
         assert_eq!(rest, (4..10).map(|i| start + ms(i)).collect::<Vec<_>>());
     }
 }

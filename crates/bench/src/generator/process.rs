@@ -13,7 +13,7 @@ use std::{
 
 /// The resource usage of one or more processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Costs {
+pub(crate) struct ResourceUsage {
     /// User plus system CPU time.
     pub(crate) cpu: Duration,
     /// Bytes written to disk, or `None` if the kernel does not report them.
@@ -22,11 +22,14 @@ pub(crate) struct Costs {
     pub(crate) resident_bytes: u64,
 }
 
-impl Costs {
+impl ResourceUsage {
     /// Returns the usage between two samples. Resident memory is taken from the later sample.
-    pub(crate) fn between(before: Option<Costs>, after: Option<Costs>) -> Option<Costs> {
+    pub(crate) fn between(
+        before: Option<ResourceUsage>,
+        after: Option<ResourceUsage>,
+    ) -> Option<ResourceUsage> {
         let (before, after) = (before?, after?);
-        Some(Costs {
+        Some(ResourceUsage {
             cpu: after.cpu.saturating_sub(before.cpu),
             written_bytes: Option::zip(before.written_bytes, after.written_bytes)
                 .map(|(before, after)| after.saturating_sub(before)),
@@ -41,9 +44,9 @@ const TICKS_PER_SECOND: u64 = 100;
 
 /// Returns the combined usage of the processes, or `None` if `pids` is empty or any process cannot
 /// be read.
-pub(crate) fn costs(pids: &[u32]) -> Option<Costs> {
+pub(crate) fn usage(pids: &[u32]) -> Option<ResourceUsage> {
     let read = |pid, file| fs::read_to_string(format!("/proc/{pid}/{file}")).ok();
-    let mut sum = Costs { written_bytes: Some(0), ..Costs::default() };
+    let mut sum = ResourceUsage { written_bytes: Some(0), ..ResourceUsage::default() };
     for pid in pids {
         let ticks = parse_cpu_ticks(&read(pid, "stat")?)?;
         sum.cpu += Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND);
@@ -64,7 +67,7 @@ pub(crate) fn peak_bytes(pids: &[u32]) -> Option<u64> {
 }
 
 /// Resets the processes' peak resident memory. Has no effect on processes owned by another user.
-pub(crate) fn forget_peak(pids: &[u32]) {
+pub(crate) fn reset_peak(pids: &[u32]) {
     /// The command that resets the peak RSS. See `/proc/pid/clear_refs` in proc(5).
     const PEAK: &str = "5";
     for pid in pids {
@@ -204,8 +207,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stat_survives_strange_program_names() {
-        let tail = "S 1 1 1 0 -1 4194560 500 0 3 0 120 34 0 0 20 0 9 0 100 1000000 4096 18446744073709551615 1";
+    fn stat_parser_handles_unusual_command_names() {
+        let tail = "S 1 1 1 0 -1 4194560 500 0 3 0 120 34 0 0 20 0 9 0 100 1000000 4096 \
+             18446744073709551615 1";
         for name in ["etcd", "a b", "x) R (y"] {
             assert_eq!(parse_cpu_ticks(&format!("4242 ({name}) {tail}")), Some(154));
         }
@@ -214,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn resident_memory_is_in_kib() {
+    fn resident_memory_is_parsed_as_kib() {
         let status = "Name:\tetcd\nVmHWM:\t   99 kB\nVmRSS:\t   12 kB\nThreads:\t9\n";
         assert_eq!(parse_resident_bytes(status), Some(12 << 10));
         assert_eq!(parse_kib(status, "VmHWM:"), Some(99 << 10));
@@ -222,14 +226,20 @@ mod tests {
     }
 
     #[test]
-    fn written_bytes_are_those_that_reached_the_disk() {
-        let io = "rchar: 1\nwchar: 2\nsyscr: 3\nsyscw: 4\nread_bytes: 5\nwrite_bytes: 678\ncancelled_write_bytes: 9\n";
+    fn written_bytes_come_from_write_bytes_field() {
+        let io = "rchar: 1\n\
+             wchar: 2\n\
+             syscr: 3\n\
+             syscw: 4\n\
+             read_bytes: 5\n\
+             write_bytes: 678\n\
+             cancelled_write_bytes: 9\n";
         assert_eq!(parse_written_bytes(io), Some(678));
         assert_eq!(parse_written_bytes(""), None);
     }
 
     #[test]
-    fn steal_is_a_share_of_all_processors() {
+    fn steal_is_a_percentage_of_total_cpu_time() {
         let before =
             MachineTicks::parse("cpu  100 0 100 800 0 0 0 10 50 0\ncpu0 1 2 3 4 5 6 7 8\n");
         let after = MachineTicks::parse("cpu  150 0 130 900 5 5 0 20 70 0\n");
@@ -241,19 +251,27 @@ mod tests {
 
     #[test]
     fn listening_sockets_are_found_by_address_and_by_wildcard() {
-        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
-            0: 0100007F:4EC0 00000000:0000 0A 00000000:00000000 00:00000000 00000000 1000 0 111 1 0 100 0 0 10 0\n\
-            1: 0100007F:4EC0 0100007F:9999 01 00000000:00000000 00:00000000 00000000 1000 0 222 1 0 100 0 0 10 0\n\
-            2: 00000000:094B 00000000:0000 0A 00000000:00000000 00:00000000 00000000 1000 0 333 1 0 100 0 0 10 0\n";
+        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  \
+             timeout inode\n\
+             0: 0100007F:4EC0 00000000:0000 0A 00000000:00000000 00:00000000 00000000 1000 0 111 \
+             1 0 100 0 0 10 0\n\
+             1: 0100007F:4EC0 0100007F:9999 01 00000000:00000000 00:00000000 00000000 1000 0 222 \
+             1 0 100 0 0 10 0\n\
+             2: 00000000:094B 00000000:0000 0A 00000000:00000000 00:00000000 00000000 1000 0 333 \
+             1 0 100 0 0 10 0\n";
         let inode = |address: &str| listening_inode(table, address.parse().unwrap());
         assert_eq!(inode("127.0.0.1:20160"), Some(111));
         assert_eq!(inode("127.0.0.2:20160"), None);
         assert_eq!(inode("127.0.0.2:2379"), Some(333));
-        assert_eq!(inode("127.0.0.1:39321"), None, "a remote port should not match a listening socket");
+        assert_eq!(
+            inode("127.0.0.1:39321"),
+            None,
+            "a remote port should not match a listening socket"
+        );
     }
 
     #[test]
-    fn addresses_of_the_kernel_are_words_in_machine_order() {
+    fn proc_addresses_are_parsed_in_host_byte_order() {
         assert_eq!(parse_proc_ip("0100007F"), Some("127.0.0.1".parse().unwrap()));
         assert_eq!(parse_proc_ip("00000000000000000000000001000000"), Some("::1".parse().unwrap()));
         assert_eq!(
@@ -264,31 +282,35 @@ mod tests {
     }
 
     #[test]
-    fn this_process_can_be_read_and_is_nobodys_server() {
-        let own = costs(&[std::process::id()]).unwrap();
+    fn own_process_is_readable_but_never_a_server() {
+        let own = usage(&[std::process::id()]).unwrap();
         assert!(own.resident_bytes > 100_000);
         assert!(peak_bytes(&[std::process::id()]) > Some(100_000));
         assert_eq!((peak_bytes(&[]), peak_bytes(&[u32::MAX])), (None, None));
-        assert_eq!(costs(&[]), None);
-        assert_eq!(costs(&[u32::MAX]), None);
+        assert_eq!(usage(&[]), None);
+        assert_eq!(usage(&[u32::MAX]), None);
         let listening = TcpListener::bind("127.0.0.1:0").unwrap();
         assert_eq!(listener(&listening.local_addr().unwrap().to_string()), None);
     }
 
     #[test]
-    fn costs_are_differences_and_memory_is_the_last() {
+    fn usage_between_subtracts_counters_and_keeps_latest_memory() {
         let reading = |cpu, written, resident_bytes| {
-            Some(Costs { cpu: Duration::from_millis(cpu), written_bytes: written, resident_bytes })
+            Some(ResourceUsage {
+                cpu: Duration::from_millis(cpu),
+                written_bytes: written,
+                resident_bytes,
+            })
         };
         let expected = reading(50, Some(900), 7);
         assert_eq!(
-            Costs::between(reading(100, Some(100), 9), reading(150, Some(1_000), 7)),
+            ResourceUsage::between(reading(100, Some(100), 9), reading(150, Some(1_000), 7)),
             expected
         );
         assert_eq!(
-            Costs::between(reading(100, None, 9), reading(150, Some(1), 7)),
+            ResourceUsage::between(reading(100, None, 9), reading(150, Some(1), 7)),
             reading(50, None, 7)
         );
-        assert_eq!(Costs::between(None, expected), None);
+        assert_eq!(ResourceUsage::between(None, expected), None);
     }
 }

@@ -12,7 +12,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// Creates a progress bar with the given label. The bar is hidden if stderr is not a terminal.
-    pub(crate) fn new(what: &str) -> Progress {
+    pub(crate) fn new(label: &str) -> Progress {
         if !std::io::stderr().is_terminal() {
             return Progress::hidden();
         }
@@ -23,7 +23,7 @@ impl Progress {
         if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style.progress_chars("=> "));
         }
-        bar.set_prefix(what.to_owned());
+        bar.set_prefix(label.to_owned());
         Progress { bar: Some(bar) }
     }
 

@@ -29,7 +29,8 @@ const DIGITS: u8 = 3;
 
 /// Creates an empty histogram of latencies in microseconds.
 pub(crate) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_MAX_US, DIGITS).expect("constant histogram bounds should be valid")
+    Histogram::new_with_bounds(1, LATENCY_MAX_US, DIGITS)
+        .expect("constant histogram bounds should be valid")
 }
 
 /// Counts of failed requests by cause.
@@ -59,7 +60,7 @@ impl Errors {
         match error {
             OpError::Rpc(_) => self.rpc += 1,
             OpError::Region(_) => self.region += 1,
-            OpError::Refused(_) | OpError::Locked => self.refused += 1,
+            OpError::Rejected(_) | OpError::Locked => self.refused += 1,
             OpError::Missing => self.missing += 1,
             OpError::Mismatch => self.checksum += 1,
             OpError::Unanswered => self.unanswered += 1,
@@ -158,7 +159,7 @@ impl Recorder {
     }
 
     /// Ends the window early, at `now`.
-    pub(crate) fn cut(&mut self, now: Instant) {
+    pub(crate) fn end_early(&mut self, now: Instant) {
         self.end = self.end.min(now).max(self.start);
     }
 
@@ -236,12 +237,12 @@ impl Recorder {
         let length = self.end - self.start;
         // The last interval is only reported if it is a full second or the only interval. It must
         // be closed either way, to merge its latencies into the total.
-        let whole = length.as_nanos() / INTERVAL.as_nanos();
+        let full_intervals = length.as_nanos() / INTERVAL.as_nanos();
         if length > Duration::ZERO {
             self.advance(self.end - Duration::from_nanos(1));
         }
         self.close_interval();
-        self.intervals.truncate(usize::try_from(whole.max(1)).unwrap_or(usize::MAX));
+        self.intervals.truncate(usize::try_from(full_intervals.max(1)).unwrap_or(usize::MAX));
         Recording {
             latencies: self.total,
             intervals: self.intervals,
@@ -281,7 +282,9 @@ impl Recorder {
             p99_us: quantile(0.99),
             max_us: self.current.max(),
         });
-        self.total.add(&self.current).expect("interval and total histograms should have the same bounds");
+        self.total
+            .add(&self.current)
+            .expect("interval and total histograms should have the same bounds");
         self.current.reset();
         self.current_errors = 0;
     }
@@ -331,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn intervals_are_merged_into_the_whole() {
+    fn intervals_are_merged_into_the_total() {
         let (mut recorder, start) = recorder(Loop::Closed, 3);
         for i in 0..3_000 {
             let now = start + ms(i);
@@ -355,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_second_is_the_worst_one() {
+    fn empty_interval_is_the_worst_interval() {
         let (mut recorder, start) = recorder(Loop::Closed, 4);
         for i in [10, 20, 1_500, 3_900] {
             recorder.completed(start + ms(i), start, false, Ok(()));
@@ -367,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn the_part_of_a_second_at_the_end_is_no_interval() {
+    fn trailing_partial_interval_is_dropped() {
         let start = clock::now();
         let mut recorder = Recorder::new(Loop::Closed, start, start + ms(1_500));
         recorder.completed(start + ms(100), start, false, Ok(()));
@@ -379,12 +382,16 @@ mod tests {
         let mut recorder = Recorder::new(Loop::Closed, start, start + ms(200));
         recorder.completed(start + ms(100), start, false, Ok(()));
         let recording = recorder.finish();
-        assert_eq!(recording.intervals.len(), 1, "a partial interval should be kept if it is the only one");
+        assert_eq!(
+            recording.intervals.len(),
+            1,
+            "a partial interval should be kept if it is the only one"
+        );
         assert_eq!(recording.worst_interval().unwrap().1, 5.0);
     }
 
     #[test]
-    fn a_closed_loop_counts_what_ends_inside_the_window() {
+    fn closed_loop_counts_requests_completed_in_window() {
         let (mut recorder, start) = recorder(Loop::Closed, 1);
         recorder.completed(start - ms(1), start - ms(5), true, Ok(()));
         recorder.completed(start, start - ms(5), true, Ok(()));
@@ -399,19 +406,26 @@ mod tests {
     }
 
     #[test]
-    fn an_open_loop_counts_every_latency_that_was_due() {
+    fn open_loop_records_latency_of_all_due_requests() {
         let (mut recorder, start) = recorder(Loop::Open, 1);
         recorder.completed(start + ms(1), start - ms(1), false, Ok(())); // Due before the window.
         recorder.completed(start + ms(500), start + ms(100), false, Ok(()));
         recorder.completed(start + ms(3_000), start + ms(900), false, Ok(())); // Completes after the window.
         let recording = recorder.finish();
-        assert_eq!(recording.ops, 2, "throughput should count requests completed inside the window");
-        assert_eq!(recording.latencies.len(), 2, "latency should cover requests due inside the window");
+        assert_eq!(
+            recording.ops, 2,
+            "throughput should count requests completed inside the window"
+        );
+        assert_eq!(
+            recording.latencies.len(),
+            2,
+            "latency should cover requests due inside the window"
+        );
         assert_eq!(recording.quantile_us(1.0) / 100_000, 21);
     }
 
     #[test]
-    fn requests_that_never_began_or_ended_leave_their_waiting_time() {
+    fn unstarted_and_unanswered_requests_record_waiting_time() {
         let (mut recorder, start) = recorder(Loop::Open, 1);
         recorder.shed(start + ms(500));
         recorder.never_began(start + ms(1_000), start + ms(500));
@@ -424,12 +438,12 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_told_apart_and_do_not_count_as_done() {
+    fn failures_are_counted_by_cause_not_as_throughput() {
         let (mut recorder, start) = recorder(Loop::Closed, 1);
         let now = start + ms(1);
         recorder.completed(now, start, false, Err(OpError::Missing));
         recorder.completed(now, start, false, Err(OpError::Mismatch));
-        recorder.completed(now, start, true, Err(OpError::Refused("no".into())));
+        recorder.completed(now, start, true, Err(OpError::Rejected("no".into())));
         recorder.completed(now, start, true, Err(OpError::Rpc("gone".into())));
         let recording = recorder.finish();
         let expected = Errors { missing: 1, checksum: 1, refused: 1, rpc: 1, ..Errors::default() };
@@ -439,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn latencies_beyond_the_histogram_are_kept_at_its_end() {
+    fn out_of_range_latency_is_clamped() {
         let (mut recorder, start) = recorder(Loop::Open, 1);
         recorder.completed(start + ms(600_000), start, false, Ok(()));
         let recording = recorder.finish();

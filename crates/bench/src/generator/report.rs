@@ -15,7 +15,7 @@ use super::{
     args::LoadArgs,
     bank::Audit,
     measure::Measurement,
-    process::Costs,
+    process::ResourceUsage,
     record::{Errors, Interval},
     txn_args::TxnArgs,
     workload::{Distribution, Workload},
@@ -65,8 +65,9 @@ impl Figures {
     pub(crate) fn new(measurement: &Measurement) -> Figures {
         let recording = &measurement.recording;
         let per_op = |total: f64| (recording.ops > 0).then(|| total / recording.ops as f64);
-        let cpu =
-            |costs: Option<Costs>| costs.and_then(|costs| per_op(costs.cpu.as_secs_f64() * 1e6));
+        let cpu = |costs: Option<ResourceUsage>| {
+            costs.and_then(|costs| per_op(costs.cpu.as_secs_f64() * 1e6))
+        };
         let written = measurement.server.and_then(|costs| costs.written_bytes);
         Figures {
             ops: recording.ops,
@@ -265,8 +266,8 @@ impl fmt::Display for Report {
         writeln!(
             f,
             "  CPU per op   server {}, client {}",
-            Unknown(figures.server_cpu_us_per_op, "us"),
-            Unknown(figures.client_cpu_us_per_op, "us")
+            OrUnknown(figures.server_cpu_us_per_op, "us"),
+            OrUnknown(figures.client_cpu_us_per_op, "us")
         )?;
         if let Some(bytes) = figures.server_rss_bytes {
             writeln!(f, "  memory       {:.1} MiB", bytes as f64 / (1 << 20) as f64)?;
@@ -278,7 +279,11 @@ impl fmt::Display for Report {
             writeln!(f, "  conflicts    {conflicts:.3} per transaction")?;
         }
         if figures.shed > 0 {
-            writeln!(f, "  shed         {} (the target could not sustain the request rate)", figures.shed)?;
+            writeln!(
+                f,
+                "  shed         {} (the target could not sustain the request rate)",
+                figures.shed
+            )?;
         }
         write!(f, "  errors       {}", figures.errors)?;
         if let Some(error) = &figures.first_error {
@@ -292,7 +297,7 @@ impl fmt::Display for Report {
             )?;
         }
         match &self.audit {
-            Some(audit) if audit.agrees() => write!(f, "\n  audit        passed: {audit}"),
+            Some(audit) if audit.is_consistent() => write!(f, "\n  audit        passed: {audit}"),
             Some(audit) => write!(f, "\n  WRONG DATA   {audit}"),
             None => Ok(()),
         }
@@ -313,9 +318,9 @@ impl fmt::Display for Micros {
 }
 
 /// Displays an optional value with its unit, or "unknown" if it is `None`.
-struct Unknown(Option<f64>, &'static str);
+struct OrUnknown(Option<f64>, &'static str);
 
-impl fmt::Display for Unknown {
+impl fmt::Display for OrUnknown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(value) => write!(f, "{value:.2} {}", self.1),
@@ -334,7 +339,7 @@ pub(crate) fn print(report: &(impl Serialize + fmt::Display), json: bool) -> Res
     match writeln!(std::io::stdout(), "{text}") {
         // The reader closed the pipe early, as in `| head`. That is not a failure.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-        Err(source) => Err(Error::Machine { what: "write to standard output", source }),
+        Err(source) => Err(Error::Os { what: "write to standard output", source }),
         Ok(()) => Ok(()),
     }
 }
@@ -357,7 +362,7 @@ mod tests {
             recorder.completed(now, now - Duration::from_micros(500), true, Ok(()));
         }
         let cpu = |ms| {
-            Some(Costs {
+            Some(ResourceUsage {
                 cpu: Duration::from_millis(ms),
                 written_bytes: None,
                 resident_bytes: 3 << 20,
@@ -393,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_the_promised_names() {
+    fn json_field_names_are_stable() {
         let json = serde_json::to_value(Report::new(setting(), &measurement())).unwrap();
         for (name, value) in [
             ("workload", "raw-put".into()),
@@ -419,9 +424,13 @@ mod tests {
     }
 
     #[test]
-    fn people_see_units_and_what_is_unknown() {
+    fn text_report_shows_units_and_unknown_values() {
         let text = Report::new(setting(), &measurement()).to_string();
-        let expected = "raw-put on etcd (3 members), 64 clients, 4 connections, 2.0 s, 100 keys (uniform), 256-byte values\n  throughput   100 ops/s (200 requests)\n  worst second 100 ops/s\n  latency      p50 500 us  p90 500 us  p99 500 us  p99.9 500 us  max 500 us\n  CPU per op   server 100.00 us, client unknown\n  memory       3.0 MiB\n  fsyncs       0.250 per put, summed over all servers\n  errors       0";
+        let expected = "raw-put on etcd (3 members), 64 clients, 4 connections, 2.0 s, 100 keys (uniform), \
+             256-byte values\n  throughput   100 ops/s (200 requests)\n  worst second 100 \
+             ops/s\n  latency      p50 500 us  p90 500 us  p99 500 us  p99.9 500 us  max 500 \
+             us\n  CPU per op   server 100.00 us, client unknown\n  memory       3.0 MiB\n  \
+             fsyncs       0.250 per put, summed over all servers\n  errors       0";
         assert_eq!(text, expected);
         let setting = Setting {
             transactions: Some(TxnSetting {

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use super::{
-    args::{CompareArgs, LoadArgs, PeerName, RunArgs, TargetName},
-    compare::{self, Comparison, Peer},
+    args::{BaselineName, CompareArgs, LoadArgs, RunArgs, TargetName},
+    compare::{self, BaselineInfo, Comparison},
     interrupt::unless_signalled,
     measure::measure,
     open::{open, open_cluster, open_gets},
     progress::Progress,
     report::{Report, Setting, print},
-    target::{Target, reach::Reached},
+    target::{Target, cluster::ClusterHandle},
     txn_args::Api,
     workload::{Generator, Workload},
 };
@@ -24,7 +24,7 @@ pub(crate) async fn single(
     json: bool,
 ) -> Result<(), Error> {
     args.load.check_for(workload)?;
-    serves(args.target, workload, workload.api().or(args.load.txns.over))?;
+    check_supported(args.target, workload, workload.api().or(args.load.txns.over))?;
     if args.target == TargetName::Etcd && args.load.batch.is_some() {
         return Err(Error::Usage("etcd does not support BatchCommands; omit --batch".to_owned()));
     }
@@ -37,38 +37,42 @@ pub(crate) async fn single(
         measure(&*target, generator, &args.load.plan(args.load.warmup), &progress).await?;
     drop(progress);
     let mut report = Report::new(setting, &measurement);
-    let concluded = unless_signalled(target.conclude(&measurement.recording)).await;
-    report.audit = concluded.as_ref().ok().cloned().flatten();
+    let audit_result = unless_signalled(target.finish_run(&measurement.recording)).await;
+    report.audit = audit_result.as_ref().ok().cloned().flatten();
     print(&report, json)?;
-    match concluded? {
-        Some(audit) if !audit.agrees() => Err(Error::Audit(audit.to_string())),
+    match audit_result? {
+        Some(audit) if !audit.is_consistent() => Err(Error::Audit(audit.to_string())),
         _ => Ok(()),
     }
 }
 
 /// Runs the comparison for `bench compare` and returns its report.
-pub(crate) async fn compared(
+pub(crate) async fn run_comparison(
     args: &CompareArgs,
     endpoints: &[String],
 ) -> Result<Comparison, Error> {
     args.load.check_for(args.workload)?;
-    serves(args.with.target(), args.workload, args.workload.api().or(args.load.txns.over))?;
+    check_supported(
+        args.with.target(),
+        args.workload,
+        args.workload.api().or(args.load.txns.over),
+    )?;
     let ours = open(TargetName::Tinykv, args.workload, &args.load, endpoints);
     let ours = unless_signalled(ours).await?;
     if ours.conflicts().is_some() {
         // Check again, because YCSB may have chosen the transactional API based on the cluster's
         // data.
-        serves(args.with.target(), args.workload, Some(Api::Txn))?;
+        check_supported(args.with.target(), args.workload, Some(Api::Txn))?;
     }
     // etcd does not support batching, so it gets unary requests at the same concurrency.
     let batch = args.load.batch.filter(|_| args.with.target() != TargetName::Etcd);
     let load = LoadArgs { batch, ..args.load.clone() };
     let theirs = match args.with {
-        PeerName::RawPut => open_raw_puts(&load, endpoints).await?,
-        PeerName::TxnRead => {
+        BaselineName::RawPut => open_raw_puts(&load, endpoints).await?,
+        BaselineName::TxnRead => {
             Box::new(open_gets(args.workload, &load, endpoints).await?.with_name(TXN_READ))
         }
-        peer => open(peer.target(), args.workload, &load, endpoints).await?,
+        baseline => open(baseline.target(), args.workload, &load, endpoints).await?,
     };
     let plan = args.load.plan(Duration::ZERO);
     let generate = |target: &dyn Target| match target.name() {
@@ -78,26 +82,28 @@ pub(crate) async fn compared(
     };
     let rounds = compare::run(&*ours, &*theirs, generate, plan, args.rounds).await?;
     let setting = setting(args.workload, &args.load, &*ours);
-    let peer = Peer {
+    let baseline = BaselineInfo {
         with: theirs.name(),
         with_batch: theirs.batch().unwrap_or(0),
-        with_members: (args.with == PeerName::Etcd).then_some(args.load.members),
+        with_members: (args.with == BaselineName::Etcd).then_some(args.load.members),
     };
-    Ok(Comparison::new(setting, peer, rounds))
+    Ok(Comparison::new(setting, baseline, rounds))
 }
 
 /// Rejects workloads that `target` does not support. `api` is the API that the workload uses, if
 /// known.
-fn serves(target: TargetName, workload: Workload, api: Option<Api>) -> Result<(), Error> {
-    let refused = |why: &str| Err(Error::Usage(format!("cannot run {workload}: {why}")));
+fn check_supported(target: TargetName, workload: Workload, api: Option<Api>) -> Result<(), Error> {
+    let unsupported = |why: &str| Err(Error::Usage(format!("cannot run {workload}: {why}")));
     match (target, workload) {
         (TargetName::Echo, Workload::TxnRead) => Ok(()),
         (TargetName::Echo, _) if api == Some(Api::Txn) => {
-            refused("the echo server does not support transactions")
+            unsupported("the echo server does not support transactions")
         }
-        (TargetName::Etcd, Workload::Tpcb) => refused("this workload is not implemented for etcd"),
+        (TargetName::Etcd, Workload::Tpcb) => {
+            unsupported("this workload is not implemented for etcd")
+        }
         (TargetName::Etcd, Workload::SqlPoint | Workload::SqlIndex) => {
-            refused("etcd does not support coprocessor requests")
+            unsupported("etcd does not support coprocessor requests")
         }
         _ => Ok(()),
     }
@@ -114,7 +120,7 @@ pub(crate) async fn open_raw_puts(
     load: &LoadArgs,
     endpoints: &[String],
 ) -> Result<Box<dyn Target>, Error> {
-    let cluster = Reached::connect(endpoints, Workload::RawPut, load).await?;
+    let cluster = ClusterHandle::connect(endpoints, Workload::RawPut, load).await?;
     cluster.api_of(Workload::RawPut, load)?;
     let load = LoadArgs { api: cluster.api_mode(), ..load.clone() };
     Ok(Box::new(open_cluster(&load, endpoints).await?.with_name(RAW_PUT)))
@@ -132,7 +138,7 @@ pub(crate) fn setting(workload: Workload, load: &LoadArgs, target: &dyn Target) 
 
 /// Creates the operation generator for one measurement window.
 pub(crate) fn generator(workload: Workload, load: &LoadArgs, target: &dyn Target) -> Generator {
-    let choice = load.choice(workload);
+    let choice = load.key_chooser(workload);
     let (reads, scans) = (load.read_percent, load.scan_limit);
     Generator::new(workload, target.dataset(), choice, reads, scans, load.seed)
         .with_txns(&load.txns)

@@ -20,7 +20,7 @@ use proto::tipb::{
 use super::checksum::CHECKSUM_BYTES;
 
 /// The `coprocessor::Request.tp` value for a DAG request.
-pub(crate) const PLAN: i64 = 103;
+pub(crate) const REQ_TYPE_DAG: i64 = 103;
 
 const TABLE: i64 = i64::from_be_bytes(*b"tkvbench");
 const INDEX: i64 = 1;
@@ -41,21 +41,21 @@ const U: (i64, i32) = (4, 8);
 
 /// The part of the table that holds the dataset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stored {
+pub(crate) enum TablePart {
     /// The table's rows.
     Rows,
     /// The entries of the table's unique index.
-    Entries,
+    IndexEntries,
 }
 
-impl Stored {
+impl TablePart {
     /// Appends the key with the given index to `out`.
     pub(crate) fn write_key(self, index: u64, out: &mut Vec<u8>) {
         out.push(b't');
         out.put_u64(TABLE as u64 ^ SIGN);
         match self {
-            Stored::Rows => out.extend_from_slice(b"_r"),
-            Stored::Entries => {
+            TablePart::Rows => out.extend_from_slice(b"_r"),
+            TablePart::IndexEntries => {
                 out.extend_from_slice(b"_i");
                 out.put_u64(INDEX as u64 ^ SIGN);
                 out.push(ORDERED_INT);
@@ -66,21 +66,21 @@ impl Stored {
 
     /// Returns the header that precedes a value of `value_bytes` bytes. A row header lists the
     /// column IDs and their end offsets. Index entries have no header.
-    pub(crate) fn head(self, value_bytes: usize) -> Bytes {
-        let mut head = Vec::new();
-        if self == Stored::Rows {
+    pub(crate) fn header(self, value_bytes: usize) -> Bytes {
+        let mut header = Vec::new();
+        if self == TablePart::Rows {
             // Use the large row format, whose 32-bit offsets support any row size.
             const VERSION: u8 = 128;
             const WIDE: u8 = 1;
-            head.extend_from_slice(&[VERSION, WIDE]);
+            header.extend_from_slice(&[VERSION, WIDE]);
             let (columns, nulls) = (2, 0);
-            head.put_u16_le(columns);
-            head.put_u16_le(nulls);
+            header.put_u16_le(columns);
+            header.put_u16_le(nulls);
             for number in [C.0 as u32, P.0 as u32, CHECKSUM_BYTES as u32, value_bytes as u32] {
-                head.put_u32_le(number);
+                header.put_u32_le(number);
             }
         }
-        head.into()
+        header.into()
     }
 
     /// Returns the encoded plan for a point query: `SELECT id, c, p WHERE id = ?` for rows, or
@@ -90,17 +90,17 @@ impl Stored {
             LazyLock::new(|| plan(vec![table(&[ID, C, P])], &[0, 1, 2]));
         static ENTRY: LazyLock<Vec<u8>> = LazyLock::new(|| plan(vec![index(&[U, ID])], &[1]));
         match self {
-            Stored::Rows => &ROW,
-            Stored::Entries => &ENTRY,
+            TablePart::Rows => &ROW,
+            TablePart::IndexEntries => &ENTRY,
         }
     }
 
     /// Decodes the value from a point query response. Returns `None` if no row was found.
-    pub(crate) fn answered(self, answer: Bytes) -> Result<Option<Vec<u8>>, DecodeError> {
-        let Some(rows) = rows(answer)? else { return Ok(None) };
+    pub(crate) fn decode_value(self, response: Bytes) -> Result<Option<Vec<u8>>, DecodeError> {
+        let Some(rows) = rows(response)? else { return Ok(None) };
         let mut rest = &rows[..];
         let id = number(&mut rest, INT)?;
-        if self == Stored::Entries {
+        if self == TablePart::IndexEntries {
             return Ok(Some(id.to_be_bytes().to_vec()));
         }
         let mut value = (number(&mut rest, INT)? as i32).to_le_bytes().to_vec();
@@ -146,15 +146,15 @@ pub(crate) fn count_plan() -> Vec<u8> {
 }
 
 /// Decodes the count from the response to a [`count_plan`] query.
-pub(crate) fn counted(answer: Bytes) -> Result<u64, DecodeError> {
-    let rows = rows(answer)?.unwrap_or_default();
+pub(crate) fn decode_count(response: Bytes) -> Result<u64, DecodeError> {
+    let rows = rows(response)?.unwrap_or_default();
     Ok(number(&mut &rows[..], INT)?.unsigned_abs())
 }
 
-fn plan(executors: Vec<Executor>, answered: &[u32]) -> Vec<u8> {
+fn plan(executors: Vec<Executor>, output_columns: &[u32]) -> Vec<u8> {
     /// The DAG request flags that TinySQL derives from its MySQL session settings.
     const FLAGS: u64 = 226;
-    let output_offsets = answered.to_vec();
+    let output_offsets = output_columns.to_vec();
     let flags = Some(FLAGS);
     DagRequest { executors, output_offsets, flags, ..DagRequest::default() }.encode_to_vec()
 }
@@ -188,9 +188,9 @@ fn infos(columns: &[(i64, i32)]) -> Vec<ColumnInfo> {
 }
 
 /// Returns the encoded datums of the response's first chunk, if any.
-fn rows(answer: Bytes) -> Result<Option<Bytes>, DecodeError> {
-    let answer = SelectResponse::decode(answer)?;
-    Ok(answer.chunks.into_iter().next().and_then(|chunk| chunk.rows_data))
+fn rows(response: Bytes) -> Result<Option<Bytes>, DecodeError> {
+    let response = SelectResponse::decode(response)?;
+    Ok(response.chunks.into_iter().next().and_then(|chunk| chunk.rows_data))
 }
 
 /// Consumes a datum's type flag, which must be `flag`, and the varint after it. The varint is the

@@ -12,8 +12,8 @@ use clap::ValueEnum;
 
 use super::{
     bank::Transfer,
-    keys::{Choice, Dataset, Values},
-    sql::Stored,
+    keys::{Dataset, KeyChooser, Values},
+    sql::TablePart,
     txn_args::{Api, TxnArgs},
     ycsb::{Action, Mix},
 };
@@ -35,7 +35,7 @@ pub(crate) enum Distribution {
 
 /// How a snapshot read fetches a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum ReadMethod {
     /// With a KvGet request.
     Get,
     /// With a coprocessor request on the SQL table, as a SQL layer would.
@@ -137,19 +137,19 @@ impl Workload {
 
     /// Returns the read method if the workload only reads from a single snapshot, and `None`
     /// otherwise.
-    pub(crate) fn ask(self) -> Option<Ask> {
+    pub(crate) fn read_method(self) -> Option<ReadMethod> {
         match self {
-            Workload::TxnRead => Some(Ask::Get),
-            Workload::SqlPoint | Workload::SqlIndex => Some(Ask::Query),
+            Workload::TxnRead => Some(ReadMethod::Get),
+            Workload::SqlPoint | Workload::SqlIndex => Some(ReadMethod::Query),
             _ => None,
         }
     }
 
     /// Returns the part of the SQL table that the workload reads, or `None` if it uses plain keys.
-    pub(crate) fn stored(self) -> Option<Stored> {
+    pub(crate) fn table_part(self) -> Option<TablePart> {
         match self {
-            Workload::SqlPoint => Some(Stored::Rows),
-            Workload::SqlIndex => Some(Stored::Entries),
+            Workload::SqlPoint => Some(TablePart::Rows),
+            Workload::SqlIndex => Some(TablePart::IndexEntries),
             _ => None,
         }
     }
@@ -253,7 +253,7 @@ impl Op {
 pub(crate) struct Generator {
     workload: Workload,
     dataset: Rc<Dataset>,
-    choice: Choice,
+    chooser: KeyChooser,
     values: Values,
     read_percent: u8,
     scan_limit: u32,
@@ -271,7 +271,7 @@ impl Generator {
     pub(crate) fn new(
         workload: Workload,
         dataset: Rc<Dataset>,
-        choice: Choice,
+        chooser: KeyChooser,
         read_percent: u8,
         scan_limit: u32,
         seed: u64,
@@ -281,7 +281,7 @@ impl Generator {
         Generator {
             workload,
             dataset,
-            choice,
+            chooser,
             values,
             read_percent,
             scan_limit,
@@ -323,7 +323,7 @@ impl Generator {
             Workload::TxnWrite | Workload::TxnMixed => Op::Txn(Box::new(self.txn())),
             Workload::Tpcb => {
                 let accounts = self.dataset.count();
-                Op::Transfer(Transfer::draw(accounts, self.branches, &mut self.rng))
+                Op::Transfer(Transfer::random(accounts, self.branches, &mut self.rng))
             }
             Workload::Contention => Op::Increment,
             Workload::YcsbA => self.ycsb(Mix::A),
@@ -337,10 +337,10 @@ impl Generator {
 
     /// Chooses the next existing key.
     fn key(&mut self) -> Bytes {
-        let index = self.choice.index(&mut self.rng);
-        match self.choice {
+        let index = self.chooser.index(&mut self.rng);
+        match self.chooser {
             // Shift the choice towards the inserted keys, which are newer than the loaded ones.
-            Choice::Latest { .. } => {
+            KeyChooser::Latest { .. } => {
                 self.dataset.key(index + self.inserted.saturating_sub(JUST_INSERTED))
             }
             _ => self.dataset.key(index),
@@ -361,12 +361,12 @@ impl Generator {
     }
 
     fn txn(&mut self) -> Txn {
-        let (count, first) = (self.dataset.count(), self.choice.index(&mut self.rng));
+        let (count, first) = (self.dataset.count(), self.chooser.index(&mut self.rng));
         let mut indexes = vec![first];
         for number in 1..self.txn_keys as u64 {
             indexes.push(match self.stride {
                 Some(stride) => (first + number * stride + number * stride / count) % count,
-                None => self.choice.index(&mut self.rng),
+                None => self.chooser.index(&mut self.rng),
             });
         }
         indexes.sort_unstable();
@@ -414,7 +414,7 @@ mod tests {
 
     fn generator(workload: Workload, seed: u64) -> Generator {
         let dataset = Rc::new(Dataset::new(b"", 100, 32));
-        Generator::new(workload, dataset, Choice::uniform(100), 30, 10, seed)
+        Generator::new(workload, dataset, KeyChooser::uniform(100), 30, 10, seed)
     }
 
     /// Returns the stream of transactions generated with the given command-line options.
@@ -438,19 +438,16 @@ mod tests {
     }
 
     #[test]
-    fn the_seed_decides_the_operations() {
+    fn seed_determines_operations() {
         assert_eq!(keys(Workload::RawMixed, 1), keys(Workload::RawMixed, 1));
         assert_ne!(keys(Workload::RawMixed, 1), keys(Workload::RawMixed, 2));
     }
 
     #[test]
-    fn the_mix_keeps_its_share_of_reads() {
+    fn mixed_workload_honours_read_percent() {
         let mut generator = generator(Workload::RawMixed, 1);
         let reads = (0..10_000).filter(|_| !generator.next_op().is_put()).count();
-        assert!(
-            (2_700..3_300).contains(&reads),
-            "expected about 30% reads, got {reads} of 10,000"
-        );
+        assert!((2_700..3_300).contains(&reads), "expected about 30% reads, got {reads} of 10,000");
     }
 
     #[test]
@@ -465,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_have_their_keys_each_once() {
+    fn transactions_have_distinct_keys() {
         for txn in txns(Workload::TxnWrite, "").take(100) {
             assert_eq!((txn.reads.len(), txn.writes.len()), (0, 1));
         }
@@ -477,12 +474,15 @@ mod tests {
             let distinct: BTreeSet<&Bytes> = keys.clone().collect();
             assert_eq!(distinct.len(), keys.count());
         }
-        assert!((4_500..=5_000).contains(&(reads + writes)), "few keys should be dropped as duplicates");
+        assert!(
+            (4_500..=5_000).contains(&(reads + writes)),
+            "few keys should be dropped as duplicates"
+        );
         assert!((1_200..1_800).contains(&reads), "expected about 30% reads, got {reads}");
     }
 
     #[test]
-    fn keys_of_a_transaction_lie_in_different_regions() {
+    fn transaction_keys_span_different_regions() {
         let dataset = Dataset::new(b"", 100, 32);
         let region = |key: &Bytes| (0..4).rfind(|n| dataset.key(n * 25) <= key).unwrap();
         for txn in txns(Workload::TxnWrite, "--keys-per-txn 3 --across-regions 4").take(1_000) {
@@ -495,10 +495,10 @@ mod tests {
     }
 
     #[test]
-    fn what_ycsb_inserts_is_read_later() {
+    fn ycsb_d_reads_inserted_keys() {
         let dataset = Rc::new(Dataset::new(b"", 100, 32));
         let mut generator =
-            Generator::new(Workload::YcsbD, dataset.clone(), Choice::latest(100), 0, 10, 1);
+            Generator::new(Workload::YcsbD, dataset.clone(), KeyChooser::latest(100), 0, 10, 1);
         let (mut inserted, mut read) = (BTreeSet::new(), 0);
         for _ in 0..20_000 {
             match generator.next_op() {

@@ -45,11 +45,11 @@ impl Mix {
     pub(crate) const F: Mix = Mix { shares: [50, 0, 0, 0, 50] };
 
     /// Maps a random number in `0..100` to an action.
-    pub(crate) fn action(self, drawn: u8) -> Action {
+    pub(crate) fn action(self, roll: u8) -> Action {
         let mut end = 0;
         for (action, share) in ACTIONS.into_iter().zip(self.shares) {
             end += share;
-            if drawn < end {
+            if roll < end {
                 return action;
             }
         }
@@ -62,9 +62,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_those_of_the_paper() {
-        let count =
-            |mix: Mix, action| (0..100).filter(|drawn| mix.action(*drawn) == action).count();
+    fn mixes_match_the_ycsb_paper() {
+        let count = |mix: Mix, action| (0..100).filter(|roll| mix.action(*roll) == action).count();
         let shares = |mix| ACTIONS.map(|action| count(mix, action));
         assert_eq!(shares(Mix::A), [50, 50, 0, 0, 0]);
         assert_eq!(shares(Mix::B), [95, 5, 0, 0, 0]);

@@ -75,20 +75,20 @@ mod tests {
     use super::*;
 
     /// Takes `samples` samples and returns the observed and expected count of each rank.
-    fn observed_and_expected(n: u64, exponent: f64, draws: u64) -> (Vec<f64>, Vec<f64>) {
+    fn observed_and_expected(n: u64, exponent: f64, samples: u64) -> (Vec<f64>, Vec<f64>) {
         let zipf = Zipf::new(n, exponent);
         let mut rng = fastrand::Rng::with_seed(7);
         let mut observed = vec![0.0; n as usize];
-        for _ in 0..draws {
+        for _ in 0..samples {
             observed[zipf.rank(&mut rng) as usize - 1] += 1.0;
         }
         let weights: Vec<f64> = (1..=n).map(|rank| (rank as f64).powf(-exponent)).collect();
         let sum: f64 = weights.iter().sum();
-        (observed, weights.iter().map(|weight| weight / sum * draws as f64).collect())
+        (observed, weights.iter().map(|weight| weight / sum * samples as f64).collect())
     }
 
     #[test]
-    fn follows_the_definition() {
+    fn samples_pass_chi_square_test() {
         for (n, exponent) in [(2, 0.99), (10, 0.99), (1000, 0.99), (100, 0.5), (100, 1.5)] {
             let (observed, expected) = observed_and_expected(n, exponent, 400_000);
             let chi_square: f64 =
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_exponent_would_be_noticed() {
+    fn chi_square_test_detects_wrong_exponent() {
         let (observed, _) = observed_and_expected(1000, 0.99, 400_000);
         let (_, expected) = observed_and_expected(1000, 0.95, 400_000);
         let chi_square: f64 =

@@ -104,10 +104,10 @@ async fn count_until(end: Instant, target: &TikvTarget, computed: &Cell<u64>) ->
 
 impl fmt::Display for AggregatesReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let at_a_time = self.aggregates;
+        let concurrency = self.aggregates;
         let million = self.aggregated_rows_per_s / 1e6;
         self.rounds.iter().try_for_each(|round| writeln!(f, "{round}"))?;
-        writeln!(f, "aggregates   {at_a_time} concurrent, {million:.2} million rows/s")?;
+        writeln!(f, "aggregates   {concurrency} concurrent, {million:.2} million rows/s")?;
         write!(f, "p99          {:.2}x the baseline (median of all rounds)", self.p99_ratio_median)
     }
 }

@@ -34,7 +34,7 @@ const PROGRAM: &str = "tinykv";
 const READY_SECONDS: u64 = 120;
 
 /// The poll interval while waiting for a node to become ready.
-const READY_PAUSE: Duration = Duration::from_millis(10);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A counter that makes directory names unique within this process.
 static CLUSTERS: AtomicU32 = AtomicU32::new(0);
@@ -42,7 +42,7 @@ static CLUSTERS: AtomicU32 = AtomicU32::new(0);
 /// A running temporary cluster.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    folder: PathBuf,
+    directory: PathBuf,
     security: Security,
     scheduler: Node,
     stores: Vec<Node>,
@@ -81,28 +81,28 @@ impl Cluster {
         let settings = &settings;
         let parent = data_dir.map_or_else(std::env::temp_dir, Path::to_path_buf);
         let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
-        let folder = parent.join(format!("tinykv-bench-{}-{number}", std::process::id()));
-        fs::create_dir_all(&folder)
-            .map_err(|source| Error::File { path: folder.clone(), source })?;
+        let directory = parent.join(format!("tinykv-bench-{}-{number}", std::process::id()));
+        fs::create_dir_all(&directory)
+            .map_err(|source| Error::File { path: directory.clone(), source })?;
         let ports = free_ports(1 + 2 * stores)
-            .map_err(|source| Error::Machine { what: "allocate ports", source })?;
+            .map_err(|source| Error::Os { what: "allocate ports", source })?;
         let mut addresses = ports.into_iter().map(|port| format!("127.0.0.1:{port}"));
         let mut address = || addresses.next().expect("enough ports should have been allocated");
 
         let at = address();
         let roles = ["--roles", "scheduler", "--scheduler-addr", &at];
-        let scheduler = Node::new(&folder, "scheduler", &at, &roles, settings);
+        let scheduler = Node::new(&directory, "scheduler", &at, &roles, settings);
         let endpoint = at.clone();
         let stores = (1..=stores).map(|number| {
             let (at, status) = (address(), address());
             let roles = ["--roles", "store", "-e", &endpoint, "--addr", &at, "--status-addr"];
             let roles = [&roles[..], &[&status]].concat();
-            Node::new(&folder, &format!("store-{number}"), &at, &roles, settings)
+            Node::new(&directory, &format!("store-{number}"), &at, &roles, settings)
         });
         let stores = stores.collect();
         // From here on, dropping `cluster` cleans up the processes and files on any error.
-        let mut cluster = Cluster { folder, security, scheduler, stores };
-        warn_if_in_memory(&cluster.folder);
+        let mut cluster = Cluster { directory, security, scheduler, stores };
+        warn_if_in_memory(&cluster.directory);
         cluster.scheduler.start()?;
         cluster.scheduler.until_ready().await?;
         cluster.start_stores()?;
@@ -129,12 +129,13 @@ impl Cluster {
     /// Generates TLS certificates for another local cluster. They are deleted together with this
     /// cluster's data.
     pub(crate) async fn certificates(&self) -> Result<CertificateFiles, Error> {
-        let folder = self.folder.join("tls");
-        let dir = folder.display().to_string();
+        let directory = self.directory.join("tls");
+        let dir = directory.display().to_string();
         tinykv(&["cert", "ca", "--dir", &dir]).await?;
         let node = ["--name", "node", "--role", "peer", "--host", "127.0.0.1"];
         tinykv(&[&["cert", "issue", "--dir", &dir][..], &node].concat()).await?;
-        let [ca, cert, key] = ["ca.pem", "node.pem", "node-key.pem"].map(|name| folder.join(name));
+        let [ca, cert, key] =
+            ["ca.pem", "node.pem", "node-key.pem"].map(|name| directory.join(name));
         Ok(CertificateFiles { ca, cert, key })
     }
 
@@ -154,14 +155,14 @@ impl Cluster {
 
     /// Sends SIGKILL to all stores at once and waits for them to exit.
     pub(crate) fn kill_stores(&mut self) {
-        self.stores.iter_mut().for_each(Node::strike);
-        self.stores.iter_mut().for_each(Node::end);
+        self.stores.iter_mut().for_each(Node::kill);
+        self.stores.iter_mut().for_each(Node::reap);
     }
 
     /// Returns the total size of the cluster's files that have `name` as a path component.
     pub(crate) fn disk_bytes(&self, name: &str) -> u64 {
-        fn sum(folder: &Path, name: &str, counts: bool) -> u64 {
-            let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        fn sum(directory: &Path, name: &str, counts: bool) -> u64 {
+            let entries = fs::read_dir(directory).into_iter().flatten().flatten();
             let bytes = entries.map(|entry| {
                 let counts = counts || entry.file_name() == name;
                 match entry.metadata() {
@@ -172,16 +173,16 @@ impl Cluster {
             });
             bytes.sum()
         }
-        sum(&self.folder, name, false)
+        sum(&self.directory, name, false)
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.kill_stores();
-        self.scheduler.strike();
-        self.scheduler.end();
-        let _ = fs::remove_dir_all(&self.folder);
+        self.scheduler.kill();
+        self.scheduler.reap();
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 
@@ -189,8 +190,8 @@ impl Drop for Cluster {
 /// removed, because they would skew the results.
 fn program() -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
-    let foreign = std::env::vars_os().map(|(name, _)| name);
-    for name in foreign.filter(|name| name.to_string_lossy().starts_with("TINYKV_")) {
+    let names = std::env::vars_os().map(|(name, _)| name);
+    for name in names.filter(|name| name.to_string_lossy().starts_with("TINYKV_")) {
         command.env_remove(name);
     }
     command.process_group(0).stdin(Stdio::null());
@@ -214,8 +215,8 @@ fn failed(reason: impl ToString) -> Error {
 }
 
 impl Node {
-    fn new(folder: &Path, name: &str, at: &str, roles: &[&str], settings: &[String]) -> Node {
-        let (data, ready_file) = (folder.join(name), folder.join(format!("{name}.json")));
+    fn new(directory: &Path, name: &str, at: &str, roles: &[&str], settings: &[String]) -> Node {
+        let (data, ready_file) = (directory.join(name), directory.join(format!("{name}.json")));
         let mut arguments = vec!["start".to_owned()];
         arguments.extend(roles.iter().map(|word| (*word).to_owned()));
         arguments.extend(["--data".to_owned(), data.display().to_string()]);
@@ -227,7 +228,7 @@ impl Node {
             name: name.to_owned(),
             arguments,
             address: at.to_owned(),
-            log: folder.join(format!("{name}.log")),
+            log: directory.join(format!("{name}.log")),
             ready_file,
             process: None,
         }
@@ -255,18 +256,18 @@ impl Node {
                 let (program, seconds) = (PROGRAM, READY_SECONDS);
                 return Err(Error::NotReady { program, seconds, reason: reason() });
             }
-            tokio::time::sleep(READY_PAUSE).await;
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Sends SIGKILL to the process without waiting for it to exit.
-    fn strike(&mut self) {
+    fn kill(&mut self) {
         // Ignore errors, since the process may already have exited.
         let _ = self.process.as_mut().map(Child::kill);
     }
 
-    fn end(&mut self) {
+    fn reap(&mut self) {
         let _ = self.process.take().map(|mut process| process.wait());
     }
 }

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The timeout for one store's full compaction.
-const PATIENCE: Duration = Duration::from_secs(600);
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Arguments of `bench compaction`.
 #[derive(Clone, Debug, Args)]
@@ -60,9 +60,12 @@ pub(crate) async fn measure_compaction(
 ) -> Result<CompactionReport, Error> {
     let Servers { status: stores, security, .. } = target.servers();
     if stores.is_empty() {
-        return Err(Error::Usage("cannot trigger compactions: no store status address is known; pass one with --status".to_owned()));
+        return Err(Error::Usage(
+            "cannot trigger compactions: no store status address is known; pass one with --status"
+                .to_owned(),
+        ));
     }
-    let merging = async {
+    let compacting = async {
         tokio::time::sleep(load.warmup).await;
         let end = clock::now() + load.seconds;
         let mut compactions = 0;
@@ -73,20 +76,20 @@ pub(crate) async fn measure_compaction(
         Ok(compactions)
     };
     let (disturbance, compactions) =
-        while_disturbed(target, Workload::RawPut, load, merging).await?;
+        while_disturbed(target, Workload::RawPut, load, compacting).await?;
     Ok(CompactionReport { disturbance, compactions })
 }
 
 /// Triggers a full compaction on a store and waits for it to finish.
 async fn compact(status_address: &str, security: &Security) -> Result<(), Error> {
     let failed = |reason: String| Error::Store { address: status_address.to_owned(), reason };
-    let answer = http::ask(security, status_address, "POST /compact", "", PATIENCE)
+    let response = http::send(security, status_address, "POST /compact", "", COMPACTION_TIMEOUT)
         .await
         .map_err(|error| failed(error.to_string()))?;
-    if answer.is_success() {
+    if response.is_success() {
         Ok(())
     } else {
-        Err(failed(format!("POST /compact: {} {}", answer.status, answer.body.trim())))
+        Err(failed(format!("POST /compact: {} {}", response.status, response.body.trim())))
     }
 }
 

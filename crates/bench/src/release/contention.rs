@@ -21,13 +21,13 @@ use crate::{
         progress::Progress,
         report::{Figures, Micros, print},
         run::generator,
-        target::{reach::Reached, txn::TxnTarget},
+        target::{cluster::ClusterHandle, txn::TxnTarget},
         workload::Workload,
     },
 };
 
 /// The width of the longest bar in the report's chart, in characters.
-const BAR: f64 = 30.0;
+const CHART_WIDTH: f64 = 30.0;
 
 /// Arguments of `bench contention`.
 #[derive(Clone, Debug, Args)]
@@ -77,7 +77,7 @@ pub(crate) async fn run(
 ) -> Result<(), Error> {
     let report = unless_signalled(contend(&args, endpoints)).await?;
     print(&report, json)?;
-    match report.steps.iter().find(|step| !step.audit.agrees()) {
+    match report.steps.iter().find(|step| !step.audit.is_consistent()) {
         Some(step) => Err(Error::Audit(step.audit.to_string())),
         None => Ok(()),
     }
@@ -99,7 +99,7 @@ async fn contend(args: &ContentionArgs, endpoints: &[String]) -> Result<Contenti
     {
         for &clients in &args.clients {
             let load = LoadArgs { clients, ..load.clone() };
-            let cluster = Reached::connect(endpoints, Workload::Contention, &load).await?;
+            let cluster = ClusterHandle::connect(endpoints, Workload::Contention, &load).await?;
             cluster.api_of(Workload::Contention, &load)?;
             let target = TxnTarget::open(&cluster, Workload::Contention, &load).await?;
             let target = target.with_locking(locking);
@@ -117,7 +117,8 @@ async fn contend(args: &ContentionArgs, endpoints: &[String]) -> Result<Contenti
 impl fmt::Display for Contention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "transactions incrementing a single counter, {:.1} s per step", self.seconds)?;
-        let most = self.steps.iter().map(|step| step.figures.ops_per_s).fold(1.0, f64::max);
+        let max_throughput =
+            self.steps.iter().map(|step| step.figures.ops_per_s).fold(1.0, f64::max);
         let mut locking = "";
         for step in &self.steps {
             if locking != step.locking {
@@ -131,13 +132,13 @@ impl fmt::Display for Contention {
                 "\n  {:>7} {:>10.0}  {:30}  {:>16.2} {:>9} {:>9}  {:>6}",
                 step.clients,
                 figures.ops_per_s,
-                "=".repeat((figures.ops_per_s / most * BAR).round() as usize),
+                "=".repeat((figures.ops_per_s / max_throughput * CHART_WIDTH).round() as usize),
                 figures.conflicts_per_op.unwrap_or(0.0),
                 Micros(figures.p50_us).to_string(),
                 Micros(figures.p99_us).to_string(),
                 figures.errors,
             )?;
-            if !step.audit.agrees() {
+            if !step.audit.is_consistent() {
                 write!(f, "  WRONG DATA: {}", step.audit)?;
             }
         }

@@ -52,7 +52,7 @@ pub(crate) async fn while_disturbed<T>(
     load: &LoadArgs,
     event: impl Future<Output = Result<T, Error>>,
 ) -> Result<(Disturbance, T), Error> {
-    Baseline::measure(target, workload, load).await?.beside(event).await
+    Baseline::measure(target, workload, load).await?.measure_during(event).await
 }
 
 /// A baseline window measured in advance. Callers with several events take all baselines first,
@@ -82,7 +82,7 @@ impl<'a> Baseline<'a> {
     }
 
     /// Measures the same load while `event` runs.
-    pub(crate) async fn beside<T>(
+    pub(crate) async fn measure_during<T>(
         self,
         event: impl Future<Output = Result<T, Error>>,
     ) -> Result<(Disturbance, T), Error> {
@@ -159,7 +159,8 @@ impl fmt::Display for Disturbance {
             let shed = figures.shed;
             writeln!(
                 f,
-                "  {what:<12} p50 {p50:.2} ms  p99 {p99:.2} ms  max {max:.1} ms  {errors} errors, {shed} shed"
+                "  {what:<12} p50 {p50:.2} ms  p99 {p99:.2} ms  max {max:.1} ms  {errors} errors, \
+                 {shed} shed"
             )?;
         }
         write!(

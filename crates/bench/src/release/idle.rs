@@ -14,7 +14,7 @@ use crate::{
         clock,
         interrupt::unless_signalled,
         open::open_cluster,
-        process::{self, Costs},
+        process::{self, ResourceUsage},
         progress::Progress,
         report::print,
         target::Target,
@@ -23,14 +23,14 @@ use crate::{
 
 /// The maximum time to wait for the cluster to settle. The leaders of new regions are rebalanced at
 /// only a few tens per second.
-const CALM_WITHIN: Duration = Duration::from_secs(400);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// The length of each CPU sample while waiting for the cluster to settle.
-const LOOK: Duration = Duration::from_secs(3);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The CPU usage, as a fraction of one core, below which the work caused by the splits is
 /// considered finished.
-const CALM_CPU: f64 = 0.1;
+const SETTLED_CPU: f64 = 0.1;
 
 /// Arguments of `bench idle`.
 #[derive(Clone, Debug, Args)]
@@ -96,7 +96,7 @@ pub(crate) async fn measure(args: &IdleArgs, endpoints: &[String]) -> Result<Idl
         stores: pids.len(),
         seconds: args.seconds.as_secs_f64(),
         before: None,
-        idle: watch(pids, &pd, args.seconds).await?,
+        idle: settle_and_measure(pids, &pd, args.seconds).await?,
         split_seconds: None,
         bytes_per_replica: None,
     };
@@ -104,7 +104,8 @@ pub(crate) async fn measure(args: &IdleArgs, endpoints: &[String]) -> Result<Idl
         let began = clock::now();
         target.split(regions).await?;
         report.split_seconds = Some((clock::now() - began).as_secs_f64());
-        let before = std::mem::replace(&mut report.idle, watch(pids, &pd, args.seconds).await?);
+        let before =
+            std::mem::replace(&mut report.idle, settle_and_measure(pids, &pd, args.seconds).await?);
         report.before = Some(before);
         let added = report.idle.regions.saturating_sub(before.regions) * report.stores;
         let grown = report.idle.resident_bytes as f64 - before.resident_bytes as f64;
@@ -115,19 +116,19 @@ pub(crate) async fn measure(args: &IdleArgs, endpoints: &[String]) -> Result<Idl
 
 /// Waits until CPU usage is low and leader counts are stable, then measures resource usage for
 /// `length`.
-async fn watch(pids: &[u32], pd: &Pd, length: Duration) -> Result<Idle, Error> {
+async fn settle_and_measure(pids: &[u32], pd: &Pd, length: Duration) -> Result<Idle, Error> {
     let progress = Progress::new("idle");
-    let deadline = clock::now() + CALM_WITHIN;
+    let deadline = clock::now() + SETTLE_TIMEOUT;
     let mut leaders = pd.leader_counts().await?;
     while clock::now() < deadline {
-        let is_busy = CALM_CPU < cpu(spent(pids, LOOK).await, LOOK);
+        let is_busy = SETTLED_CPU < cpu(sample_usage(pids, SAMPLE_INTERVAL).await, SAMPLE_INTERVAL);
         let before = std::mem::replace(&mut leaders, pd.leader_counts().await?);
         if !is_busy && before == leaders {
             break;
         }
         progress.count(0, 1);
     }
-    let costs = spent(pids, length).await;
+    let costs = sample_usage(pids, length).await;
     Ok(Idle {
         regions: pd.region_count().await?,
         cpu_percent: cpu(costs, length) * 100.0,
@@ -135,14 +136,14 @@ async fn watch(pids: &[u32], pd: &Pd, length: Duration) -> Result<Idle, Error> {
     })
 }
 
-async fn spent(pids: &[u32], length: Duration) -> Option<Costs> {
-    let before = process::costs(pids);
+async fn sample_usage(pids: &[u32], length: Duration) -> Option<ResourceUsage> {
+    let before = process::usage(pids);
     tokio::time::sleep(length).await;
-    Costs::between(before, process::costs(pids))
+    ResourceUsage::between(before, process::usage(pids))
 }
 
 /// Returns the average number of CPU cores in use over `length`.
-fn cpu(costs: Option<Costs>, length: Duration) -> f64 {
+fn cpu(costs: Option<ResourceUsage>, length: Duration) -> f64 {
     costs.map_or(0.0, |costs| costs.cpu.as_secs_f64() / length.as_secs_f64().max(0.001))
 }
 
@@ -152,10 +153,7 @@ impl fmt::Display for IdleReport {
         write!(f, "idle for {seconds:.0} s, {stores} store processes")?;
         for Idle { regions, cpu_percent, resident_bytes } in before.iter().chain([idle]) {
             let mib = *resident_bytes as f64 / (1 << 20) as f64;
-            write!(
-                f,
-                "\n  {regions:>7} regions   {cpu_percent:.1}% of one CPU, {mib:.1} MiB"
-            )?;
+            write!(f, "\n  {regions:>7} regions   {cpu_percent:.1}% of one CPU, {mib:.1} MiB")?;
         }
         if let Some(bytes) = self.bytes_per_replica {
             write!(f, "\n  per replica       {:.2} KiB", bytes / 1024.0)?;
@@ -172,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_see_what_a_replica_adds() {
+    fn report_shows_memory_per_replica() {
         let idle = |regions, cpu_percent, mib: u64| Idle {
             regions,
             cpu_percent,
@@ -186,14 +184,16 @@ mod tests {
             split_seconds: Some(4.25),
             bytes_per_replica: Some(3584.0),
         };
-        let expected = "idle for 10 s, 3 store processes\n        1 regions   0.3% of one CPU, 48.0 MiB\n    10000 regions   0.9% of one CPU, 150.0 MiB\n  per replica       3.50 KiB\n  split time        4.2 s";
+        let expected = "idle for 10 s, 3 store processes\n        1 regions   0.3% of one CPU, 48.0 MiB\n    \
+             10000 regions   0.9% of one CPU, 150.0 MiB\n  per replica       3.50 KiB\n  split \
+             time        4.2 s";
         assert_eq!(report.to_string(), expected);
     }
 
     #[tokio::test(flavor = "local")]
-    async fn a_process_that_sleeps_costs_nothing() {
+    async fn sleeping_process_uses_little_cpu() {
         let length = Duration::from_millis(20);
-        assert!(cpu(spent(&[std::process::id()], length).await, length) < 2.0);
+        assert!(cpu(sample_usage(&[std::process::id()], length).await, length) < 2.0);
         assert_eq!(cpu(None, length), 0.0);
     }
 }

@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const REPLICATED_SECONDS: u64 = 300;
 
 /// The poll interval while waiting for replication.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A client for the PD HTTP API of one scheduler member.
 #[derive(Clone, Debug)]
@@ -27,16 +27,16 @@ pub(crate) struct Pd {
 /// The peers of a region.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct RegionPeers {
-    pub(crate) peers: Vec<PeerPlace>,
-    pub(crate) leader: Option<PeerPlace>,
+    pub(crate) peers: Vec<PeerInfo>,
+    pub(crate) leader: Option<PeerInfo>,
     #[serde(default)]
-    pub(crate) pending_peers: Vec<PeerPlace>,
+    pub(crate) pending_peers: Vec<PeerInfo>,
 }
 
 /// A peer and the store that hosts it.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(default)]
-pub(crate) struct PeerPlace {
+pub(crate) struct PeerInfo {
     pub(crate) id: u64,
     pub(crate) store_id: u64,
     pub(crate) is_learner: bool,
@@ -76,9 +76,9 @@ impl Pd {
         Pd { address: address.to_owned(), security: security.clone() }
     }
 
-    async fn ask(&self, what: &str, body: &str) -> Result<http::Answer, Error> {
-        let answer = http::ask(&self.security, &self.address, what, body, TIMEOUT).await;
-        answer.map_err(|error| self.failed(error))
+    async fn request(&self, what: &str, body: &str) -> Result<http::Response, Error> {
+        let response = http::send(&self.security, &self.address, what, body, TIMEOUT).await;
+        response.map_err(|error| self.failed(error))
     }
 
     fn failed(&self, reason: impl ToString) -> Error {
@@ -87,9 +87,9 @@ impl Pd {
 
     async fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
         let path = format!("/pd/api/v1/{path}");
-        let answer = self.ask(&format!("GET {path}"), "").await?;
-        serde_json::from_str(&answer.body)
-            .map_err(|error| self.failed(format!("{path}: {error}: {}", answer.body.trim())))
+        let response = self.request(&format!("GET {path}"), "").await?;
+        serde_json::from_str(&response.body)
+            .map_err(|error| self.failed(format!("{path}: {error}: {}", response.body.trim())))
     }
 
     /// Returns the peers of the region with the given ID.
@@ -110,9 +110,9 @@ impl Pd {
 
     /// Submits a scheduling operator. `operator` is the JSON body for PD's
     /// `POST /pd/api/v1/operators`.
-    pub(crate) async fn operate(&self, operator: &serde_json::Value) -> Result<(), Error> {
-        let answer = self.ask("POST /pd/api/v1/operators", &operator.to_string()).await?;
-        if answer.is_success() { Ok(()) } else { Err(self.failed(answer.body.trim())) }
+    pub(crate) async fn add_operator(&self, operator: &serde_json::Value) -> Result<(), Error> {
+        let response = self.request("POST /pd/api/v1/operators", &operator.to_string()).await?;
+        if response.is_success() { Ok(()) } else { Err(self.failed(response.body.trim())) }
     }
 
     /// Returns the number of leaders on each store.
@@ -125,19 +125,19 @@ impl Pd {
     pub(crate) async fn until_replicated(&self) -> Result<(), Error> {
         let deadline = clock::now() + Duration::from_secs(REPLICATED_SECONDS);
         loop {
-            let mut troubled = 0;
-            for trouble in ["miss-peer", "learner-peer", "pending-peer"] {
-                troubled += self.get::<Count>(&format!("regions/check/{trouble}")).await?.count;
+            let mut unhealthy = 0;
+            for check in ["miss-peer", "learner-peer", "pending-peer"] {
+                unhealthy += self.get::<Count>(&format!("regions/check/{check}")).await?.count;
             }
-            if troubled == 0 {
+            if unhealthy == 0 {
                 return Ok(());
             }
             if deadline < clock::now() {
-                let reason = format!("{troubled} regions are not fully replicated");
+                let reason = format!("{unhealthy} regions are not fully replicated");
                 let (program, seconds) = ("the cluster", REPLICATED_SECONDS);
                 return Err(Error::NotReady { program, seconds, reason });
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -147,12 +147,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn regions_are_read_as_pd_prints_them() {
+    fn region_parses_from_pd_json() {
         let text = r#"{ "id": 2, "start_key": "", "peers": [{ "id": 3, "store_id": 1, "role": 0, "is_learner": false }],
             "leader": {}, "pending_peers": [{ "id": 4, "store_id": 5, "is_learner": true }], "approximate_size": 1 }"#;
         let region: RegionPeers = serde_json::from_str(text).unwrap();
-        assert_eq!(region.peers, [PeerPlace { id: 3, store_id: 1, is_learner: false }]);
-        assert_eq!(region.leader, Some(PeerPlace::default()), "an unknown leader should parse as the default peer");
+        assert_eq!(region.peers, [PeerInfo { id: 3, store_id: 1, is_learner: false }]);
+        assert_eq!(
+            region.leader,
+            Some(PeerInfo::default()),
+            "an unknown leader should parse as the default peer"
+        );
         assert_eq!(region.pending_peers[0].store_id, 5);
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     generator::{
         args::LoadArgs,
         interrupt::unless_signalled,
-        keys::Choice,
+        keys::KeyChooser,
         measure::measure,
         open::open_cluster,
         progress::Progress,
@@ -57,14 +57,14 @@ pub(crate) struct Sweep {
 pub(crate) async fn run(args: RegionsArgs, endpoints: &[String], json: bool) -> Result<(), Error> {
     args.load.check()?;
     let target = unless_signalled(open_cluster(&args.load, endpoints)).await?;
-    let most = args.regions.iter().copied().max().unwrap_or(1);
+    let max_regions = args.regions.iter().copied().max().unwrap_or(1);
     let mut steps: Vec<Step> = Vec::new();
     for regions in args.regions {
         unless_signalled(target.split(regions)).await?;
         let count = target.routes().count();
         let progress = Progress::new(&format!("{count} regions"));
         let (generator, plan) =
-            (writes(&target, &args.load, most), args.load.plan(args.load.warmup));
+            (writes(&target, &args.load, max_regions), args.load.plan(args.load.warmup));
         let measurement = measure(&target, generator, &plan, &progress).await?;
         let figures = Figures::new(&measurement);
         steps.push(Step::new(count, figures, steps.first().map(|step| &step.figures)));
@@ -79,8 +79,8 @@ pub(crate) async fn run(args: RegionsArgs, endpoints: &[String], json: bool) -> 
 /// Returns a generator of writes that cycle over `regions` equal key ranges. The sequence does not
 /// depend on the actual number of regions, so every step writes the same keys.
 pub(crate) fn writes(target: &dyn Target, load: &LoadArgs, regions: u64) -> Generator {
-    let choice = Choice::round_robin(load.keys, regions);
-    Generator::new(Workload::RawPut, target.dataset(), choice, 0, 0, load.seed)
+    let chooser = KeyChooser::round_robin(load.keys, regions);
+    Generator::new(Workload::RawPut, target.dataset(), chooser, 0, 0, load.seed)
 }
 
 /// Opens the cluster and splits the dataset's key range into about `regions` regions.

@@ -23,10 +23,10 @@ use crate::{
 };
 
 /// How long to wait for the new replica to become a voter.
-const PATIENCE: Duration = Duration::from_secs(600);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The poll interval while waiting for the new replica.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Arguments of `bench replica`.
 #[derive(Clone, Debug, Args)]
@@ -70,7 +70,8 @@ pub(crate) async fn measure_replica(
     let count = target.routes().count();
     if count != 1 {
         let message = format!(
-            "the keys must be in one region, but span {count}; raise coprocessor.region-max-size and coprocessor.region-max-keys on the stores"
+            "the keys must be in one region, but span {count}; raise coprocessor.region-max-size \
+             and coprocessor.region-max-keys on the stores"
         );
         return Err(Error::Usage(message));
     }
@@ -96,25 +97,26 @@ async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
     let has_none = |store: &u64| before.peers.iter().all(|peer| peer.store_id != *store);
     let to = pd.stores().await?.into_iter().find(has_none);
     let (Some(from), Some(to)) = (from, to) else {
-        let message = "cannot move a replica: the region needs a follower, and the cluster needs more stores than replicas";
+        let message = "cannot move a replica: the region needs a follower, and the cluster needs more \
+             stores than replicas";
         return Err(Error::Usage(message.to_owned()));
     };
     let began = clock::now();
     let (from, name) = (from.store_id, "transfer-peer");
     let operator =
         json!({ "name": name, "region_id": region, "from_store_id": from, "to_store_id": to });
-    pd.operate(&operator).await?;
+    pd.add_operator(&operator).await?;
     loop {
         let now = pd.region(region).await?;
         let new = now.peers.iter().find(|peer| peer.store_id == to && !peer.is_learner);
         if new.is_some_and(|new| !now.pending_peers.contains(new)) {
             return Ok(clock::now() - began);
         }
-        if PATIENCE < clock::now() - began {
-            let (program, seconds) = ("the new replica", PATIENCE.as_secs());
+        if MOVE_TIMEOUT < clock::now() - began {
+            let (program, seconds) = ("the new replica", MOVE_TIMEOUT.as_secs());
             return Err(Error::NotReady { program, seconds, reason: format!("{now:?}") });
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::Args;
-use client::{Client, dial::Way};
+use client::{Client, dial::Dialer};
 use futures_util::future::try_join_all;
 use hdrhistogram::Histogram;
 use proto::pdpb::{RequestHeader, TsoRequest, pd_client::PdClient};
@@ -32,7 +32,7 @@ use crate::{
 
 /// The number of streams in the unbatched step, and the number of messages in flight on each.
 pub(crate) const STREAMS: usize = 4;
-pub(crate) const UNDER_WAY: usize = 16;
+pub(crate) const IN_FLIGHT_PER_STREAM: usize = 16;
 
 /// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,7 +96,7 @@ pub(crate) async fn measure(
             steps.push(step(args, endpoints, clients, streams).await?);
         }
     }
-    steps.push(one_by_one(args, endpoints).await?);
+    steps.push(unbatched_step(args, endpoints).await?);
     Ok(TimestampsReport { seconds: args.seconds.as_secs_f64(), steps })
 }
 
@@ -117,20 +117,21 @@ async fn step(
     let latencies = RefCell::new(histogram());
     let began = clock::now();
     let end = began + args.seconds;
-    let callers = (0..clients).map(|caller| ask(&connected[caller % streams], end, &latencies));
+    let callers =
+        (0..clients).map(|caller| fetch_timestamps(&connected[caller % streams], end, &latencies));
     try_join_all(callers).await?;
     Ok(Step::new((clients, streams, true), clock::now() - began, &latencies.into_inner()))
 }
 
 /// Measures with one timestamp per message, keeping a fixed number of messages in flight.
-async fn one_by_one(args: &TimestampsArgs, endpoints: &[String]) -> Result<Step, Error> {
+async fn unbatched_step(args: &TimestampsArgs, endpoints: &[String]) -> Result<Step, Error> {
     let options = client::Options::default();
     let client = Client::with_security(endpoints, options, args.security.clone()).await?;
     let members = client.members().await?;
     let leader = members.iter().find(|member| member.is_leader);
     let url = leader.and_then(|leader| leader.client_urls.first());
     let url = url.ok_or_else(|| Error::Load("the scheduler has no leader".to_owned()))?;
-    let way = Way::to(url, CONNECT_TIMEOUT, &args.security)?;
+    let dialer = Dialer::to(url, CONNECT_TIMEOUT, &args.security)?;
     let request = TsoRequest {
         header: Some(RequestHeader { cluster_id: client.cluster_id().0, ..Default::default() }),
         count: 1,
@@ -139,39 +140,40 @@ async fn one_by_one(args: &TimestampsArgs, endpoints: &[String]) -> Result<Step,
     let latencies = RefCell::new(histogram());
     let began = clock::now();
     let end = began + args.seconds;
-    try_join_all((0..STREAMS).map(|_| exchange(&way, &request, end, &latencies))).await?;
-    let asked = (STREAMS * UNDER_WAY, STREAMS, false);
-    Ok(Step::new(asked, clock::now() - began, &latencies.into_inner()))
+    try_join_all((0..STREAMS).map(|_| exchange(&dialer, &request, end, &latencies))).await?;
+    let configuration = (STREAMS * IN_FLIGHT_PER_STREAM, STREAMS, false);
+    Ok(Step::new(configuration, clock::now() - began, &latencies.into_inner()))
 }
 
 /// Sends unbatched requests on one TSO stream until `end`, recording their latencies.
 async fn exchange(
-    way: &Way,
+    dialer: &Dialer,
     request: &TsoRequest,
     end: Instant,
     latencies: &RefCell<Histogram<u64>>,
 ) -> Result<(), Error> {
-    let failed = |error: &dyn fmt::Display| Error::Load(format!("timestamp request failed: {error}"));
-    let channel = way.connect().await.map_err(|error| failed(&error))?;
-    let (ask, asked) = mpsc::channel(UNDER_WAY);
+    let failed =
+        |error: &dyn fmt::Display| Error::Load(format!("timestamp request failed: {error}"));
+    let channel = dialer.connect().await.map_err(|error| failed(&error))?;
+    let (sender, receiver) = mpsc::channel(IN_FLIGHT_PER_STREAM);
     let mut sent = VecDeque::new();
-    for _ in 0..UNDER_WAY {
+    for _ in 0..IN_FLIGHT_PER_STREAM {
         sent.push_back(clock::now());
-        let _ = ask.send(request.clone()).await;
+        let _ = sender.send(request.clone()).await;
     }
-    let answers = PdClient::new(channel).tso(ReceiverStream::new(asked)).await;
-    let mut answers = answers.map_err(|status| failed(&status))?.into_inner();
+    let responses = PdClient::new(channel).tso(ReceiverStream::new(receiver)).await;
+    let mut responses = responses.map_err(|status| failed(&status))?.into_inner();
     while let Some(began) = sent.pop_front() {
-        let answer = answers.message().await.map_err(|status| failed(&status))?;
-        let answer = answer.ok_or_else(|| failed(&"scheduler closed the stream"))?;
-        if let Some(error) = answer.header.and_then(|header| header.error) {
+        let response = responses.message().await.map_err(|status| failed(&status))?;
+        let response = response.ok_or_else(|| failed(&"scheduler closed the stream"))?;
+        if let Some(error) = response.header.and_then(|header| header.error) {
             return Err(failed(&error.message));
         }
         let now = clock::now();
         latencies.borrow_mut().saturating_record((now - began).as_micros() as u64);
         if now < end {
             sent.push_back(now);
-            let _ = ask.send(request.clone()).await;
+            let _ = sender.send(request.clone()).await;
         }
     }
     Ok(())
@@ -195,7 +197,7 @@ impl Step {
 }
 
 /// Fetches timestamps one at a time until `end`, recording their latencies.
-async fn ask(
+async fn fetch_timestamps(
     client: &Client,
     end: Instant,
     latencies: &RefCell<Histogram<u64>>,
@@ -212,7 +214,11 @@ async fn ask(
 
 impl fmt::Display for TimestampsReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "timestamp throughput and latency, {:.1} s per step\n  clients  streams  per second", self.seconds)?;
+        write!(
+            f,
+            "timestamp throughput and latency, {:.1} s per step\n  clients  streams  per second",
+            self.seconds
+        )?;
         write!(f, "       p50       p99")?;
         for Step { clients, streams, together, per_second, p50_us, p99_us } in &self.steps {
             let (p50, p99) = (Micros(*p50_us).to_string(), Micros(*p99_us).to_string());

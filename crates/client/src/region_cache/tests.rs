@@ -23,7 +23,7 @@ fn region(id: u64, start: &'static str, end: &'static str, version: u64) -> Regi
 fn cache(regions: impl IntoIterator<Item = Region>) -> RegionCache {
     let mut cache = RegionCache::new();
     for store in 1..=3 {
-        cache.learn(Route::Store { store: StoreId(store), address: format!("s{store}:1") });
+        cache.update(Route::Store { store: StoreId(store), address: format!("s{store}:1") });
     }
     for region in regions {
         assert!(cache.insert(region, Some(StoreId(1))));
@@ -46,19 +46,21 @@ fn show(located: Located) -> String {
             let target = location.target;
             format!("region {} on {}", target.context.region_id, target.address)
         }
-        Located::Ask(Question::RegionOf(key)) if key.len() > 100 => "region of the end?".to_owned(),
-        Located::Ask(Question::RegionOf(key)) => {
+        Located::Ask(RouteQuery::RegionOf(key)) if key.len() > 100 => {
+            "region of the end?".to_owned()
+        }
+        Located::Ask(RouteQuery::RegionOf(key)) => {
             format!("region of {}?", types::key::display(&key))
         }
-        Located::Ask(Question::RegionBefore(key)) => {
+        Located::Ask(RouteQuery::RegionBefore(key)) => {
             format!("region before {}?", types::key::display(&key))
         }
-        Located::Ask(Question::Store(store)) => format!("store {store}?"),
+        Located::Ask(RouteQuery::Store(store)) => format!("store {store}?"),
     }
 }
 
 #[test]
-fn keys_are_found_between_the_bounds() {
+fn locate_respects_region_boundaries() {
     let cache = cache([region(1, "", "b", 1), region(2, "b", "d", 1), region(4, "x", "", 1)]);
     assert_eq!(find(&cache, ""), "region 1 on s1:1");
     assert_eq!(find(&cache, "azzz"), "region 1 on s1:1");
@@ -68,7 +70,7 @@ fn keys_are_found_between_the_bounds() {
 }
 
 #[test]
-fn the_region_before_a_bound_is_found_or_asked_for() {
+fn locate_before_returns_region_or_query() {
     let cache = cache([region(1, "", "b", 1), region(2, "b", "d", 1), region(5, "m", "p", 1)]);
     assert_eq!(find_before(&cache, "b"), "region 1 on s1:1");
     assert_eq!(find_before(&cache, "c"), "region 2 on s1:1");
@@ -81,15 +83,11 @@ fn the_region_before_a_bound_is_found_or_asked_for() {
 }
 
 #[test]
-fn newer_regions_throw_out_what_they_overlap() {
+fn newer_region_evicts_overlapping_regions() {
     let mut cache = cache([region(1, "", "m", 1), region(2, "m", "", 1)]);
     // Region 1 splits at "f", and region 3 takes the right half.
     assert!(cache.insert(region(3, "f", "m", 2), None));
-    assert_eq!(
-        find(&cache, "a"),
-        "region of a?",
-        "the pre-split region must be evicted"
-    );
+    assert_eq!(find(&cache, "a"), "region of a?", "the pre-split region must be evicted");
     assert!(cache.insert(region(1, "", "f", 2), None));
     assert_eq!(
         (find(&cache, "a").as_str(), find(&cache, "g").as_str()),
@@ -102,7 +100,7 @@ fn newer_regions_throw_out_what_they_overlap() {
 }
 
 #[test]
-fn older_regions_are_refused() {
+fn stale_regions_are_rejected() {
     let mut cache = cache([region(3, "f", "m", 2)]);
     assert!(
         !cache.insert(region(1, "", "m", 1), None),
@@ -117,7 +115,7 @@ fn older_regions_are_refused() {
 }
 
 #[test]
-fn a_region_that_moved_leaves_nothing_behind() {
+fn changed_range_removes_old_entry() {
     let mut cache = cache([region(1, "", "m", 1)]);
     assert!(cache.insert(region(1, "f", "m", 2), None));
     assert_eq!(find(&cache, "a"), "region of a?");
@@ -125,7 +123,7 @@ fn a_region_that_moved_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_region_that_nobody_may_lead_is_refused() {
+fn learner_only_region_is_rejected() {
     let mut cache = cache([]);
     let mut learners = region(1, "", "", 1);
     learners.peers.iter_mut().for_each(|peer| peer.role = PeerRole::Learner);
@@ -134,34 +132,37 @@ fn a_region_that_nobody_may_lead_is_refused() {
 }
 
 #[test]
-fn a_hint_moves_the_leader() {
+fn leader_hint_updates_cached_leader() {
     let mut cache = cache([region(1, "", "", 1)]);
     let leader = Peer { id: PeerId(13), store_id: StoreId(3), role: PeerRole::Voter };
-    assert_eq!(cache.on_not_leader(RegionId(1), StoreId(1), Some(&leader)), Obstacle::Route);
+    assert_eq!(cache.on_not_leader(RegionId(1), StoreId(1), Some(&leader)), BackoffReason::Route);
     assert_eq!(find(&cache, "a"), "region 1 on s3:1");
     // A late response from a store that is no longer the cached leader is ignored.
     let other = Peer { id: PeerId(12), store_id: StoreId(2), role: PeerRole::Voter };
-    assert_eq!(cache.on_not_leader(RegionId(1), StoreId(1), Some(&other)), Obstacle::Route);
+    assert_eq!(cache.on_not_leader(RegionId(1), StoreId(1), Some(&other)), BackoffReason::Route);
     assert_eq!(find(&cache, "a"), "region 1 on s3:1");
     // A leader hint for an unknown peer invalidates the region.
-    let stranger = Peer { id: PeerId(99), store_id: StoreId(9), role: PeerRole::Voter };
-    assert_eq!(cache.on_not_leader(RegionId(1), StoreId(3), Some(&stranger)), Obstacle::Route);
+    let unknown_peer = Peer { id: PeerId(99), store_id: StoreId(9), role: PeerRole::Voter };
+    assert_eq!(
+        cache.on_not_leader(RegionId(1), StoreId(3), Some(&unknown_peer)),
+        BackoffReason::Route
+    );
     assert_eq!(find(&cache, "a"), "region of a?");
 }
 
 #[test]
-fn without_a_hint_every_peer_gets_a_turn_and_then_the_scheduler() {
+fn not_leader_without_hint_tries_all_peers_then_scheduler() {
     let mut cache = cache([region(1, "", "", 1)]);
-    assert_eq!(cache.on_not_leader(RegionId(1), StoreId(1), None), Obstacle::NoLeader);
+    assert_eq!(cache.on_not_leader(RegionId(1), StoreId(1), None), BackoffReason::NoLeader);
     assert_eq!(find(&cache, "a"), "region 1 on s2:1");
-    assert_eq!(cache.on_not_leader(RegionId(1), StoreId(2), None), Obstacle::NoLeader);
+    assert_eq!(cache.on_not_leader(RegionId(1), StoreId(2), None), BackoffReason::NoLeader);
     assert_eq!(find(&cache, "a"), "region 1 on s3:1");
-    assert_eq!(cache.on_not_leader(RegionId(1), StoreId(3), None), Obstacle::NoLeader);
+    assert_eq!(cache.on_not_leader(RegionId(1), StoreId(3), None), BackoffReason::NoLeader);
     assert_eq!(find(&cache, "a"), "region of a?");
 }
 
 #[test]
-fn learners_get_no_turn() {
+fn learners_are_skipped() {
     let mut learner = region(1, "", "", 1);
     learner.peers[1].role = PeerRole::Learner;
     let mut cache = cache([learner]);
@@ -170,12 +171,16 @@ fn learners_get_no_turn() {
 }
 
 #[test]
-fn a_dead_store_is_left_and_its_address_asked_again() {
+fn store_failure_switches_peer_and_invalidates_address() {
     let mut cache = cache([region(1, "", "", 1)]);
     cache.on_store_failure(RegionId(1), StoreId(1));
     assert_eq!(find(&cache, "a"), "region 1 on s2:1");
     cache.on_store_failure(RegionId(1), StoreId(1));
-    assert_eq!(find(&cache, "a"), "region 1 on s2:1", "a repeated report of the same failure must be ignored");
+    assert_eq!(
+        find(&cache, "a"),
+        "region 1 on s2:1",
+        "a repeated report of the same failure must be ignored"
+    );
     cache.confirm(RegionId(1), StoreId(2));
     cache.on_store_failure(RegionId(1), StoreId(2));
     cache.on_store_failure(RegionId(1), StoreId(3));
@@ -183,31 +188,31 @@ fn a_dead_store_is_left_and_its_address_asked_again() {
 }
 
 #[test]
-fn what_is_doubted_gives_way_to_any_news_and_counts_again_without_them() {
+fn invalidated_entry_is_replaced_or_used_as_fallback() {
     let mut cache = cache([region(1, "", "m", 5), region(2, "m", "", 5)]);
-    cache.doubt(RegionId(2));
+    cache.invalidate_region(RegionId(2));
     assert_eq!(find(&cache, "z"), "region of z?");
-    cache.make_do(&Question::RegionOf("z".into()));
+    cache.fall_back(&RouteQuery::RegionOf("z".into()));
     assert_eq!(find(&cache, "z"), "region 2 on s1:1");
-    cache.doubt(RegionId(1));
+    cache.invalidate_region(RegionId(1));
     assert_eq!(find_before(&cache, "m"), "region before m?");
-    cache.make_do(&Question::RegionBefore("m".into()));
+    cache.fall_back(&RouteQuery::RegionBefore("m".into()));
     assert_eq!(find_before(&cache, "m"), "region 1 on s1:1");
-    cache.doubt_store(StoreId(1));
+    cache.invalidate_store(StoreId(1));
     assert_eq!(find(&cache, "z"), "store 1?");
-    cache.make_do(&Question::Store(StoreId(1)));
+    cache.fall_back(&RouteQuery::Store(StoreId(1)));
     assert_eq!(find(&cache, "z"), "region 2 on s1:1");
     // An invalidated entry is replaced even by an older epoch from a lagging scheduler. The store
     // will correct it.
-    cache.doubt(RegionId(2));
+    cache.invalidate_region(RegionId(2));
     assert!(cache.insert(region(2, "m", "", 4), Some(StoreId(3))));
     assert_eq!(find(&cache, "z"), "region 2 on s3:1");
 }
 
 #[test]
-fn a_store_that_is_gone_loses_its_regions() {
+fn removed_store_switches_its_regions_to_other_peers() {
     let mut cache = cache([region(1, "", "m", 1), region(2, "m", "", 1)]);
-    assert!(!cache.learn(Route::NoStore(StoreId(1))));
+    assert!(!cache.update(Route::NoStore(StoreId(1))));
     assert_eq!(
         (find(&cache, "a").as_str(), find(&cache, "z").as_str()),
         ("region 1 on s2:1", "region 2 on s2:1")
@@ -215,7 +220,7 @@ fn a_store_that_is_gone_loses_its_regions() {
 }
 
 #[test]
-fn the_regions_in_an_epoch_error_are_believed() {
+fn epoch_not_match_caches_current_regions() {
     let mut cache = cache([region(1, "", "", 1)]);
     cache.on_epoch_not_match(
         RegionId(1),
@@ -235,7 +240,7 @@ fn the_regions_in_an_epoch_error_are_believed() {
 }
 
 #[test]
-fn news_without_a_leader_keep_the_old_belief() {
+fn insert_without_leader_keeps_cached_leader() {
     let mut cache = cache([region(1, "", "", 1)]);
     let leader = Peer { id: PeerId(12), store_id: StoreId(2), role: PeerRole::Voter };
     cache.on_not_leader(RegionId(1), StoreId(1), Some(&leader));
@@ -244,7 +249,7 @@ fn news_without_a_leader_keep_the_old_belief() {
 }
 
 #[test]
-fn regions_never_overlap_whatever_comes_in() {
+fn random_inserts_never_leave_overlapping_regions() {
     let mut random = 42;
     let mut next = |n: u64| crate::backoff::splitmix64(&mut random) % n;
     let bounds = ["", "b", "d", "f", "h", "k", "m", ""];
@@ -257,7 +262,7 @@ fn regions_never_overlap_whatever_comes_in() {
             Some(StoreId(1 + next(4))),
         );
         if next(10) == 0 {
-            cache.doubt(RegionId(1 + next(9)));
+            cache.invalidate_region(RegionId(1 + next(9)));
         }
         if next(500) == 0 {
             cache = self::cache([]); // cached versions only grow, so reset before all inserts are rejected

@@ -8,15 +8,15 @@ use proto::{internal, metapb, pdpb};
 use types::{Bytes, Code, FeatureLevel, KeyRange, Peer, Region, StoreId};
 
 use super::{Client, dial, wire};
-use crate::{Error, KeyLayout, Result, request::Question, request::Route};
+use crate::{Error, KeyLayout, Result, request::Route, request::RouteQuery};
 
 /// How many times the scheduler checks for split completion before it responds. The checks take
 /// less than a second in total.
-const SPLIT_LOOKS: u64 = 3;
+const SPLIT_RETRY_LIMIT: u64 = 3;
 
 /// How long to retry a scheduler membership change while another change or a leader transfer is in
 /// progress.
-const MEMBERS_CHANGE_MAX: Duration = Duration::from_secs(10);
+const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A scheduler member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,9 +143,9 @@ impl Client {
     /// Returns an error if no member responds.
     pub async fn members(&self) -> Result<Vec<MemberInfo>> {
         let request = pdpb::GetMembersRequest::default();
-        let answer = self.inner.scheduler.get_members(request).await?;
-        let leader = answer.leader.map(|leader| leader.member_id);
-        Ok(answer
+        let response = self.inner.scheduler.get_members(request).await?;
+        let leader = response.leader.map(|leader| leader.member_id);
+        Ok(response
             .members
             .into_iter()
             .map(|member| MemberInfo {
@@ -162,13 +162,19 @@ impl Client {
     ///
     /// # Errors
     /// Returns an error if no member responds.
-    pub async fn learning_members(&self) -> Result<Vec<u64>> {
-        match self.inner.scheduler.introduce().await {
-            Ok(answer) => Ok(answer.learners),
+    pub async fn learner_members(&self) -> Result<Vec<u64>> {
+        match self.inner.scheduler.describe_members().await {
+            Ok(response) => Ok(response.learners),
             // A scheduler without this RPC does not support multiple members.
             Err(Error::Scheduler { code: Code::Unsupported, .. }) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
+    }
+
+    /// The former name of [`Self::learner_members`].
+    #[deprecated(note = "renamed to `learner_members`")]
+    pub async fn learning_members(&self) -> Result<Vec<u64>> {
+        self.learner_members().await
     }
 
     /// Permanently removes a scheduler member. If it is the leader, leadership is transferred
@@ -178,7 +184,7 @@ impl Client {
     /// Returns an error if no member responds, if the member does not exist, or if the remaining
     /// members would lack a quorum.
     pub async fn remove_member(&self, id: u64) -> Result<()> {
-        while_members_change(|| self.inner.scheduler.remove_member(id)).await
+        retry_member_change(|| self.inner.scheduler.remove_member(id)).await
     }
 
     /// Transfers scheduler leadership to member `to`, or to any other member if `to` is `None`.
@@ -186,7 +192,7 @@ impl Client {
     /// # Errors
     /// Returns an error if no member responds, or if the transferee cannot become leader.
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<()> {
-        while_members_change(|| self.inner.scheduler.transfer_leader(to.unwrap_or(0))).await
+        retry_member_change(|| self.inner.scheduler.transfer_leader(to.unwrap_or(0))).await
     }
 
     /// Returns all stores except tombstones, sorted by id.
@@ -202,9 +208,15 @@ impl Client {
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
-    pub async fn store_programs(&self) -> Result<BTreeMap<StoreId, String>> {
+    pub async fn store_binary_versions(&self) -> Result<BTreeMap<StoreId, String>> {
         let stores = self.all_stores().await?;
         Ok(stores.into_iter().map(|store| (StoreId(store.id), store.git_hash)).collect())
+    }
+
+    /// The former name of [`Self::store_binary_versions`].
+    #[deprecated(note = "renamed to `store_binary_versions`")]
+    pub async fn store_programs(&self) -> Result<BTreeMap<StoreId, String>> {
+        self.store_binary_versions().await
     }
 
     async fn all_stores(&self) -> Result<Vec<metapb::Store>> {
@@ -217,42 +229,54 @@ impl Client {
 
     /// Health-checks `stores` concurrently, and returns the unreachable ones with the reason for
     /// each.
+    pub async fn unreachable_stores(&self, stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
+        let probes =
+            stores.iter().map(async |store| Some((store.id, self.probe(&store.address).await?)));
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// The former name of [`Self::unreachable_stores`].
+    #[deprecated(note = "renamed to `unreachable_stores`")]
     pub async fn unreached(&self, stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
-        let dialled =
-            stores.iter().map(async |store| Some((store.id, self.refusal(&store.address).await?)));
-        join_all(dialled).await.into_iter().flatten().collect()
+        self.unreachable_stores(stores).await
     }
 
     /// Health-checks scheduler `members` concurrently, and returns the ids of the unreachable ones
     /// with the reason for each.
-    pub async fn unreached_members(&self, members: &[MemberInfo]) -> BTreeMap<u64, String> {
+    pub async fn unreachable_members(&self, members: &[MemberInfo]) -> BTreeMap<u64, String> {
         if let [_] = members {
             // A sole member has just served the member list, so it is reachable regardless of its
             // advertised address.
             return BTreeMap::new();
         }
-        let dialled = members.iter().map(async |member| {
+        let probes = members.iter().map(async |member| {
             let url = member.client_urls.first()?;
-            Some((member.id, self.refusal(url).await?))
+            Some((member.id, self.probe(url).await?))
         });
-        join_all(dialled).await.into_iter().flatten().collect()
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// The former name of [`Self::unreachable_members`].
+    #[deprecated(note = "renamed to `unreachable_members`")]
+    pub async fn unreached_members(&self, members: &[MemberInfo]) -> BTreeMap<u64, String> {
+        self.unreachable_members(members).await
     }
 
     /// Returns why `address` is unreachable, or `None` if it responds. This sends a health check,
     /// because the kernel accepts TCP connections even for a paused process.
-    async fn refusal(&self, address: &str) -> Option<String> {
+    async fn probe(&self, address: &str) -> Option<String> {
         let scheduler = &self.inner.scheduler;
-        let within = scheduler.timeout();
-        let way = match dial::Way::to(address, within, scheduler.security()) {
-            Ok(way) => way,
+        let timeout = scheduler.timeout();
+        let dialer = match dial::Dialer::to(address, timeout, scheduler.security()) {
+            Ok(dialer) => dialer,
             Err(error) => return Some(error.to_string()),
         };
-        let mut why = match way.connect().await {
-            Ok(channel) => dial::greet(channel, within).await.err()?,
+        let mut reason = match dialer.connect().await {
+            Ok(channel) => dial::health_check(channel, timeout).await.err()?,
             Err(error) => dial::innermost(&error),
         };
-        why.truncate(why.find(" (os error").unwrap_or(why.len()));
-        Some(wire::coded(&why).1)
+        reason.truncate(reason.find(" (os error").unwrap_or(reason.len()));
+        Some(wire::split_code(&reason).1)
     }
 
     /// Returns the statistics from a store's last heartbeat.
@@ -261,8 +285,8 @@ impl Client {
     /// Returns an error if the scheduler is unreachable or the store does not exist.
     pub async fn store_stats(&self, store: StoreId) -> Result<StoreStats> {
         let request = pdpb::GetStoreRequest { header: None, store_id: store.0 };
-        let answer = self.inner.scheduler.get_store(request).await?;
-        let stats = answer.stats.unwrap_or_default();
+        let response = self.inner.scheduler.get_store(request).await?;
+        let stats = response.stats.unwrap_or_default();
         Ok(StoreStats {
             capacity: stats.capacity,
             available: stats.available,
@@ -283,10 +307,10 @@ impl Client {
         let request = pdpb::SplitRegionsRequest {
             header: None,
             split_keys: keys.to_vec(),
-            retry_limit: SPLIT_LOOKS,
+            retry_limit: SPLIT_RETRY_LIMIT,
         };
-        let answer = self.inner.scheduler.split_regions(request).await?;
-        Ok(answer.finished_percentage)
+        let response = self.inner.scheduler.split_regions(request).await?;
+        Ok(response.finished_percentage)
     }
 
     /// Returns up to `limit` regions that overlap `range`, in key order. `range` is given in region
@@ -301,19 +325,19 @@ impl Client {
             limit: i32::try_from(limit).unwrap_or(i32::MAX),
             end_key: range.end,
         };
-        let answer = self.inner.scheduler.scan_regions(request).await?;
-        if answer.regions.is_empty() {
+        let response = self.inner.scheduler.scan_regions(request).await?;
+        if response.regions.is_empty() {
             // Older servers fill in only `region_metas` and `leaders`.
-            let leaders = answer.leaders.into_iter().map(Some).chain(std::iter::repeat(None));
+            let leaders = response.leaders.into_iter().map(Some).chain(std::iter::repeat(None));
             let pair = |(region, leader): (metapb::Region, Option<metapb::Peer>)| RegionInfo {
                 region: wire::region(region),
                 leader: wire::leader(leader.as_ref()),
                 down: Vec::new(),
                 pending: Vec::new(),
             };
-            return Ok(answer.region_metas.into_iter().zip(leaders).map(pair).collect());
+            return Ok(response.region_metas.into_iter().zip(leaders).map(pair).collect());
         }
-        Ok(answer.regions.into_iter().map(region).collect())
+        Ok(response.regions.into_iter().map(region).collect())
     }
 
     /// Returns the region that contains the user key `key` in `layout`, or `None` if the scheduler
@@ -327,7 +351,7 @@ impl Client {
         key: impl Into<Bytes>,
     ) -> Result<Option<RegionInfo>> {
         let key = layout.region_key(&layout.request_key(key.into()));
-        Ok(match self.inner.scheduler.route(Question::RegionOf(key)).await? {
+        Ok(match self.inner.scheduler.route(RouteQuery::RegionOf(key)).await? {
             Route::Region { region, leader } => {
                 Some(RegionInfo { region, leader, down: Vec::new(), pending: Vec::new() })
             }
@@ -341,26 +365,26 @@ impl Client {
     /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
     pub async fn max_peer_count(&self) -> Result<usize> {
         let request = pdpb::GetClusterConfigRequest::default();
-        let answer = self.inner.scheduler.get_cluster_config(request).await?;
-        Ok(answer.cluster.map_or(1, |cluster| cluster.max_peer_count.max(1) as usize))
+        let response = self.inner.scheduler.get_cluster_config(request).await?;
+        Ok(response.cluster.map_or(1, |cluster| cluster.max_peer_count.max(1) as usize))
     }
 }
 
 /// Requests a scheduler membership change, retrying for up to [`MEMBER_CHANGE_TIMEOUT`] while
 /// another change is in progress.
-async fn while_members_change<F>(ask: impl Fn() -> F) -> Result<()>
+async fn retry_member_change<F>(request: impl Fn() -> F) -> Result<()>
 where
     F: Future<Output = Result<internal::MemberDone>>,
 {
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     loop {
-        match ask().await {
+        match request().await {
             Err(Error::Scheduler { code: Code::ServerIsBusy, .. })
-                if began.elapsed() < MEMBERS_CHANGE_MAX =>
+                if started.elapsed() < MEMBER_CHANGE_TIMEOUT =>
             {
-                tokio::time::sleep(MEMBERS_CHANGE_MAX / 50).await;
+                tokio::time::sleep(MEMBER_CHANGE_TIMEOUT / 50).await;
             }
-            answer => return answer.map(drop),
+            response => return response.map(drop),
         }
     }
 }

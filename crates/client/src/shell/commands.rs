@@ -34,28 +34,29 @@ pub(super) type Unary = TikvClient<Channel>;
 const MESSAGE_BYTES: usize = limits::MESSAGE_BYTES_MAX / 2;
 
 /// The number of in-flight commands at which to start pruning those whose callers have gone away.
-const UNDER_WAY_MANY: usize = 1024;
+const PRUNE_THRESHOLD_MIN: usize = 1024;
 
 /// A request that can be sent either as a unary RPC or in `BatchCommands`.
 pub(super) trait Command: Sized {
     /// The response type.
-    type Answer;
+    type Response;
 
     /// Sends the request as a unary RPC.
-    fn call(self, store: &mut Unary) -> impl Future<Output = Result<Self::Answer, Status>> + Send;
+    fn call(self, store: &mut Unary)
+    -> impl Future<Output = Result<Self::Response, Status>> + Send;
 
     /// Wraps the request as a `BatchCommands` command.
     fn pack(self) -> RequestCmd;
 
     /// Unwraps a `BatchCommands` response. Returns `None` if it belongs to a different command
     /// type.
-    fn unpack(reply: ResponseCmd) -> Option<Self::Answer>;
+    fn unpack(reply: ResponseCmd) -> Option<Self::Response>;
 }
 
 macro_rules! commands {
     ($($method:ident: $name:ident($request:ident) => $response:ident;)*) => {$(
         impl Command for pb::$request {
-            type Answer = pb::$response;
+            type Response = pb::$response;
 
             async fn call(self, store: &mut Unary) -> Result<pb::$response, Status> {
                 Ok(store.$method(self).await?.into_inner())
@@ -125,7 +126,7 @@ impl Connection {
     }
 
     /// Sends a request on the batch stream if there is one, and as a unary RPC otherwise.
-    pub(super) async fn send<C: Command>(&self, request: C) -> Result<C::Answer, Status> {
+    pub(super) async fn send<C: Command>(&self, request: C) -> Result<C::Response, Status> {
         let Some(stream) = &self.stream else { return request.call(&mut self.unary()).await };
         let reply = stream.send(request.pack()).await?;
         let unknown = || Status::unimplemented("the store does not support this command");
@@ -135,19 +136,19 @@ impl Connection {
 
 /// The result of a batched command. An empty response means that the store does not support the
 /// command.
-type Answered = Result<Option<ResponseCmd>, Status>;
+type CommandResult = Result<Option<ResponseCmd>, Status>;
 
 /// A command that is queued for the next message.
 #[derive(Debug)]
-struct Waiting {
+struct QueuedCommand {
     command: RequestCmd,
-    answer: oneshot::Sender<Answered>,
+    responder: oneshot::Sender<CommandResult>,
 }
 
 /// A handle for submitting commands to a stream. The stream closes when the last clone is dropped.
 #[derive(Clone, Debug)]
 struct CommandStream {
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<QueuedCommand>,
 }
 
 impl CommandStream {
@@ -157,24 +158,24 @@ impl CommandStream {
         CommandStream { queue }
     }
 
-    async fn send(&self, command: RequestCmd) -> Answered {
-        let gone = || Status::unavailable("the batch stream task has stopped");
-        let (answer, answered) = oneshot::channel();
-        self.queue.send(Waiting { command, answer }).await.map_err(|_| gone())?;
-        answered.await.map_err(|_| gone())?
+    async fn send(&self, command: RequestCmd) -> CommandResult {
+        let stopped = || Status::unavailable("the batch stream task has stopped");
+        let (responder, receiver) = oneshot::channel();
+        self.queue.send(QueuedCommand { command, responder }).await.map_err(|_| stopped())?;
+        receiver.await.map_err(|_| stopped())?
     }
 }
 
 /// Runs the stream task until all handles are dropped, reopening the stream after errors.
-async fn serve(channel: Channel, batch: usize, mut queue: mpsc::Receiver<Waiting>) {
+async fn serve(channel: Channel, batch: usize, mut queue: mpsc::Receiver<QueuedCommand>) {
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, batch).await > 0 {
-        let mut under_way = UnderWay::default();
-        let status = exchange(&channel, batch, &mut queue, &mut waiting, &mut under_way).await;
-        let answers = waiting.drain(..).map(|waiting| waiting.answer);
-        for answer in answers.chain(under_way.answers.into_values()) {
+        let mut in_flight = InFlight::default();
+        let status = exchange(&channel, batch, &mut queue, &mut waiting, &mut in_flight).await;
+        let responders = waiting.drain(..).map(|waiting| waiting.responder);
+        for responder in responders.chain(in_flight.responders.into_values()) {
             // The send fails only if the caller is no longer waiting.
-            let _ = answer.send(Err(status.clone()));
+            let _ = responder.send(Err(status.clone()));
         }
     }
 }
@@ -184,32 +185,32 @@ async fn serve(channel: Channel, batch: usize, mut queue: mpsc::Receiver<Waiting
 async fn exchange(
     channel: &Channel,
     batch: usize,
-    queue: &mut mpsc::Receiver<Waiting>,
-    waiting: &mut Vec<Waiting>,
-    under_way: &mut UnderWay,
+    queue: &mut mpsc::Receiver<QueuedCommand>,
+    waiting: &mut Vec<QueuedCommand>,
+    in_flight: &mut InFlight,
 ) -> Status {
     let closed = || Status::unavailable("store closed the stream");
     let (outgoing, messages) = mpsc::channel(1);
     // Some servers send the response headers only with their first response, so queue a message
     // before opening the stream.
-    if outgoing.try_send(under_way.message(waiting, batch)).is_err() {
+    if outgoing.try_send(in_flight.message(waiting, batch)).is_err() {
         return closed();
     }
     let mut store = TikvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-    let mut answers = match store.batch_commands(ReceiverStream::new(messages)).await {
-        Ok(answers) => answers.into_inner(),
+    let mut responses = match store.batch_commands(ReceiverStream::new(messages)).await {
+        Ok(responses) => responses.into_inner(),
         Err(status) => return status,
     };
     loop {
         tokio::select! {
-            answer = answers.message() => match answer {
-                Ok(Some(message)) => under_way.answered(message),
+            response = responses.message() => match response {
+                Ok(Some(message)) => in_flight.on_response(message),
                 Ok(None) => return closed(),
                 Err(status) => return status,
             },
-            room = outgoing.reserve(), if !waiting.is_empty() => match room {
-                Ok(room) => room.send(under_way.message(waiting, batch)),
-                Err(_) => return answers.message().await.err().unwrap_or_else(closed),
+            permit = outgoing.reserve(), if !waiting.is_empty() => match permit {
+                Ok(permit) => permit.send(in_flight.message(waiting, batch)),
+                Err(_) => return responses.message().await.err().unwrap_or_else(closed),
             },
             received = queue.recv_many(waiting, batch), if waiting.is_empty() => {
                 if received == 0 {
@@ -222,43 +223,43 @@ async fn exchange(
 
 /// Commands that have been sent and are awaiting a response.
 #[derive(Debug, Default)]
-struct UnderWay {
+struct InFlight {
     last_id: u64,
-    answers: HashMap<u64, oneshot::Sender<Answered>>,
+    responders: HashMap<u64, oneshot::Sender<CommandResult>>,
     /// The number of in-flight commands at which abandoned ones are next pruned. Abandoned commands
     /// accumulate only if the store fails to respond to them.
-    many: usize,
+    prune_threshold: usize,
 }
 
-impl UnderWay {
+impl InFlight {
     /// Builds the next message from at most `batch` queued commands, in FIFO order, and records
     /// them as in flight.
-    fn message(&mut self, waiting: &mut Vec<Waiting>, batch: usize) -> BatchCommandsRequest {
-        if self.answers.len() >= self.many.max(UNDER_WAY_MANY) {
-            self.answers.retain(|_, answer| !answer.is_closed());
-            self.many = self.answers.len() * 2;
+    fn message(&mut self, waiting: &mut Vec<QueuedCommand>, batch: usize) -> BatchCommandsRequest {
+        if self.responders.len() >= self.prune_threshold.max(PRUNE_THRESHOLD_MIN) {
+            self.responders.retain(|_, responder| !responder.is_closed());
+            self.prune_threshold = self.responders.len() * 2;
         }
         let mut bytes = 0;
-        let fits = |waiting: &&Waiting| {
+        let fits = |waiting: &&QueuedCommand| {
             bytes += waiting.command.encoded_len();
             bytes <= MESSAGE_BYTES
         };
         let count = waiting.iter().take(batch).take_while(fits).count().max(1);
         let mut message = BatchCommandsRequest::default();
-        for Waiting { command, answer } in waiting.drain(..count.min(waiting.len())) {
+        for QueuedCommand { command, responder } in waiting.drain(..count.min(waiting.len())) {
             self.last_id += 1;
-            self.answers.insert(self.last_id, answer);
+            self.responders.insert(self.last_id, responder);
             message.requests.push(request::Request { cmd: Some(command) });
             message.request_ids.push(self.last_id);
         }
         message
     }
 
-    fn answered(&mut self, message: BatchCommandsResponse) {
+    fn on_response(&mut self, message: BatchCommandsResponse) {
         for (id, response) in message.request_ids.into_iter().zip(message.responses) {
-            if let Some(answer) = self.answers.remove(&id) {
+            if let Some(responder) = self.responders.remove(&id) {
                 // The send fails only if the caller is no longer waiting.
-                let _ = answer.send(Ok(response.cmd));
+                let _ = responder.send(Ok(response.cmd));
             }
         }
     }
@@ -268,53 +269,63 @@ impl UnderWay {
 mod tests {
     use super::*;
 
-    fn put(bytes: usize) -> (Waiting, oneshot::Receiver<Answered>) {
+    fn put(bytes: usize) -> (QueuedCommand, oneshot::Receiver<CommandResult>) {
         let value = vec![0; bytes].into();
         let command = pb::RawPutRequest { value, ..pb::RawPutRequest::default() }.pack();
-        let (answer, answered) = oneshot::channel();
-        (Waiting { command, answer }, answered)
+        let (responder, receiver) = oneshot::channel();
+        (QueuedCommand { command, responder }, receiver)
     }
 
     #[test]
-    fn a_message_has_few_commands_and_few_bytes_but_never_none() {
+    fn messages_respect_count_and_size_limits() {
         let sizes = [10, 10, 10, MESSAGE_BYTES - 100, 200, MESSAGE_BYTES * 2, 10];
-        let (mut waiting, _answers): (Vec<_>, Vec<_>) = sizes.into_iter().map(put).unzip();
-        let mut under_way = UnderWay::default();
+        let (mut waiting, _receivers): (Vec<_>, Vec<_>) = sizes.into_iter().map(put).unzip();
+        let mut in_flight = InFlight::default();
         let mut counts = Vec::new();
         while !waiting.is_empty() {
-            counts.push(under_way.message(&mut waiting, 2).requests.len());
+            counts.push(in_flight.message(&mut waiting, 2).requests.len());
         }
         assert_eq!(counts, [2, 2, 1, 1, 1]);
     }
 
     #[test]
-    fn answers_find_their_callers_in_any_order_and_late_ones_nobody() {
-        let (first, mut first_answer) = put(1);
-        let (second, mut second_answer) = put(1);
-        let mut under_way = UnderWay::default();
-        let ids = under_way.message(&mut vec![first, second], 8).request_ids;
+    fn responses_are_matched_by_request_id() {
+        let (first, mut first_rx) = put(1);
+        let (second, mut second_rx) = put(1);
+        let mut in_flight = InFlight::default();
+        let ids = in_flight.message(&mut vec![first, second], 8).request_ids;
         let reply = |id: u64, found: bool| {
-            let answer = pb::RawGetResponse { not_found: !found, ..Default::default() };
-            let cmd = Some(ResponseCmd::RawGet(answer));
+            let response = pb::RawGetResponse { not_found: !found, ..Default::default() };
+            let cmd = Some(ResponseCmd::RawGet(response));
             let responses = vec![proto::tikvpb::batch_commands_response::Response { cmd }];
             BatchCommandsResponse { responses, request_ids: vec![id], ..Default::default() }
         };
-        under_way.answered(reply(ids[1], true));
-        under_way.answered(reply(ids[1], false));
-        under_way.answered(reply(77, false));
-        let answer = second_answer.try_recv().unwrap().unwrap().unwrap();
-        assert!(!pb::RawGetRequest::unpack(answer.clone()).unwrap().not_found, "the first response for an id must win");
-        assert!(pb::RawPutRequest::unpack(answer).is_none(), "a get response must not unpack as a put response");
-        assert!(first_answer.try_recv().is_err());
+        in_flight.on_response(reply(ids[1], true));
+        in_flight.on_response(reply(ids[1], false));
+        in_flight.on_response(reply(77, false));
+        let response = second_rx.try_recv().unwrap().unwrap().unwrap();
+        assert!(
+            !pb::RawGetRequest::unpack(response.clone()).unwrap().not_found,
+            "the first response for an id must win"
+        );
+        assert!(
+            pb::RawPutRequest::unpack(response).is_none(),
+            "a get response must not unpack as a put response"
+        );
+        assert!(first_rx.try_recv().is_err());
     }
 
     #[test]
-    fn commands_whose_callers_have_given_up_are_forgotten() {
-        let mut under_way = UnderWay::default();
-        for _ in 0..UNDER_WAY_MANY * 3 {
+    fn abandoned_commands_are_pruned() {
+        let mut in_flight = InFlight::default();
+        for _ in 0..PRUNE_THRESHOLD_MIN * 3 {
             let (waiting, _) = put(1);
-            under_way.message(&mut vec![waiting], 1);
+            in_flight.message(&mut vec![waiting], 1);
         }
-        assert!(under_way.answers.len() <= UNDER_WAY_MANY, "{}", under_way.answers.len());
+        assert!(
+            in_flight.responders.len() <= PRUNE_THRESHOLD_MIN,
+            "{}",
+            in_flight.responders.len()
+        );
     }
 }

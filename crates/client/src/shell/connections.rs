@@ -12,10 +12,10 @@ use std::{
 
 use tls::Security;
 
-use super::{commands::Connection, dial::Way};
+use super::{commands::Connection, dial::Dialer};
 
 /// The maximum number of background commands per `BatchCommands` message.
-const BACKGROUND: usize = 128;
+const BACKGROUND_BATCH_MAX: usize = 128;
 
 /// A pool of connections per store, used round-robin.
 #[derive(Debug)]
@@ -38,8 +38,8 @@ struct Pool {
 
 impl Pool {
     fn next(&self) -> Connection {
-        let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        self.connections[turn % self.connections.len()].clone()
+        let index = self.next.fetch_add(1, Ordering::Relaxed);
+        self.connections[index % self.connections.len()].clone()
     }
 }
 
@@ -71,11 +71,11 @@ impl Connections {
         match stores.get(address) {
             Some(pool) => Ok(Arc::clone(pool)),
             None => {
-                let way = Way::to_store(address, self.connect_timeout, &self.security)
+                let dialer = Dialer::to_store(address, self.connect_timeout, &self.security)
                     .map_err(|error| error.to_string())?;
-                let channels: Vec<_> = (0..self.per_store).map(|_| way.connect_lazy()).collect();
+                let channels: Vec<_> = (0..self.per_store).map(|_| dialer.connect_lazy()).collect();
                 let background = match self.batch {
-                    None => Some(Connection::new(channels[0].clone(), Some(BACKGROUND))),
+                    None => Some(Connection::new(channels[0].clone(), Some(BACKGROUND_BATCH_MAX))),
                     Some(_) => None,
                 };
                 let open = |channel| Connection::new(channel, self.batch);
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn connections_are_used_in_turn() {
+    async fn connections_are_used_round_robin() {
         let connections = Connections::new(2, None, Duration::from_secs(1), Security::default());
         let address: Arc<str> = "127.0.0.1:1".into();
         for _ in 0..5 {

@@ -7,7 +7,7 @@ use std::{error::Error as StdError, io, sync::Arc, time::Duration};
 
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use proto::health::{HealthCheckRequest, health_client::HealthClient};
-use tls::{Security, Speaks, Stream};
+use tls::{Protocol, Security, Stream};
 use tokio::time::timeout;
 use tonic::{
     Status,
@@ -19,7 +19,7 @@ use types::{
     typed::{AddressError, address},
 };
 
-use super::silence::{Silence, end_when_silent};
+use super::liveness::{Liveness, enable_keepalive};
 use crate::{Error, Result, request::Failure};
 
 /// The keepalive ping interval and timeout for idle connections. A server that disappears without
@@ -42,7 +42,7 @@ pub fn host_port(address: &str) -> Result<&str> {
 /// Returns an error if the address is invalid, or if it requires TLS and `security` has no
 /// certificates.
 pub fn host_port_for<'a>(address: &'a str, security: &Security) -> Result<&'a str> {
-    let no_address = || {
+    let invalid_address = || {
         let message = format!("invalid address \"{address}\": expected HOST:PORT");
         Error::refused(Code::InvalidRequest, message)
     };
@@ -51,9 +51,9 @@ pub fn host_port_for<'a>(address: &'a str, security: &Security) -> Result<&'a st
         false => address::host_port(address),
     };
     match found {
-        Ok(host_port) if host_port.ends_with(":0") => Err(no_address()),
+        Ok(host_port) if host_port.ends_with(":0") => Err(invalid_address()),
         Ok(host_port) => Ok(host_port),
-        Err(AddressError::Malformed(_)) => Err(no_address()),
+        Err(AddressError::Malformed(_)) => Err(invalid_address()),
         Err(AddressError::Tls(_)) => {
             let message = format!("{address} requires TLS, but no certificates are configured");
             Err(Error::refused(Code::TlsMismatch, message))
@@ -88,31 +88,41 @@ fn settings(address: &str, host_port: &str) -> Result<Endpoint> {
 
 /// Opens gRPC connections to one address, in plaintext or over TLS.
 #[derive(Clone, Debug)]
-pub struct Way {
+pub struct Dialer {
     endpoint: Endpoint,
     host_port: String,
     security: Security,
-    within: Duration,
+    connect_timeout: Duration,
     /// Set for stores, so that connecting fails fast and the client can try another peer.
-    silence: Option<Arc<Silence>>,
+    liveness: Option<Arc<Liveness>>,
 }
 
-impl Way {
+/// The former name of [`Dialer`].
+#[deprecated(note = "renamed to `Dialer`")]
+pub type Way = Dialer;
+
+impl Dialer {
     /// Creates a dialer for `address` with the given connect timeout. It uses TLS if `security` has
     /// certificates.
     ///
     /// # Errors
     /// Returns an error if the address is invalid, or if it requires TLS and `security` has no
     /// certificates.
-    pub fn to(address: &str, within: Duration, security: &Security) -> Result<Way> {
+    pub fn to(address: &str, connect_timeout: Duration, security: &Security) -> Result<Dialer> {
         let host_port = host_port_for(address, security)?.to_owned();
         let mut endpoint = settings(address, &host_port)?;
         if !security.has_tls() {
-            endpoint = endpoint.connect_timeout(within);
+            endpoint = endpoint.connect_timeout(connect_timeout);
         } else if let Ok(origin) = Uri::try_from(format!("https://{host_port}")) {
             endpoint = endpoint.origin(origin);
         }
-        Ok(Way { endpoint, host_port, security: security.clone(), within, silence: None })
+        Ok(Dialer {
+            endpoint,
+            host_port,
+            security: security.clone(),
+            connect_timeout,
+            liveness: None,
+        })
     }
 
     /// Creates a dialer for a client's connections to a store. It fails fast if the store is
@@ -120,13 +130,20 @@ impl Way {
     ///
     /// # Errors
     /// Returns the same errors as [`Dialer::to`].
-    pub fn to_store(address: &str, within: Duration, security: &Security) -> Result<Way> {
-        Ok(Way { silence: Some(Arc::default()), ..Way::to(address, within, security)? })
+    pub fn to_store(
+        address: &str,
+        connect_timeout: Duration,
+        security: &Security,
+    ) -> Result<Dialer> {
+        Ok(Dialer {
+            liveness: Some(Arc::default()),
+            ..Dialer::to(address, connect_timeout, security)?
+        })
     }
 
     /// Returns the dialer with its endpoint settings, such as HTTP/2 options, modified by `change`.
-    pub fn with(self, change: impl FnOnce(Endpoint) -> Endpoint) -> Way {
-        Way { endpoint: change(self.endpoint), ..self }
+    pub fn with(self, change: impl FnOnce(Endpoint) -> Endpoint) -> Dialer {
+        Dialer { endpoint: change(self.endpoint), ..self }
     }
 
     /// Returns a channel that connects on first use and reconnects after a failure.
@@ -149,7 +166,7 @@ impl Way {
     }
 
     fn has_connector(&self) -> bool {
-        self.security.has_tls() || self.silence.is_some()
+        self.security.has_tls() || self.liveness.is_some()
     }
 
     /// Returns a connector that enforces the connect timeout itself. Tonic's timeout error would
@@ -160,20 +177,22 @@ impl Way {
     + Send
     + Clone
     + use<> {
-        let Way { host_port, security, within, silence, .. } = self.clone();
+        let Dialer { host_port, security, connect_timeout, liveness, .. } = self.clone();
         tower::service_fn(move |uri: Uri| {
             let (host_port, security) = (host_port.clone(), security.clone());
-            let silence = silence.clone();
+            let liveness = liveness.clone();
             async move {
-                let dialled = async move {
+                let connecting = async move {
                     match security.has_tls() {
-                        true => security.connect(&host_port, Speaks::Grpc).await,
-                        false => dial_plain(uri, within).await,
+                        true => security.connect(&host_port, Protocol::Grpc).await,
+                        false => dial_plain(uri, connect_timeout).await,
                     }
                 };
-                let connected = match silence {
-                    Some(silence) => silence.dial(within, dialled).await.inspect(end_when_silent),
-                    None => match timeout(within, dialled).await {
+                let connected = match liveness {
+                    Some(liveness) => {
+                        liveness.dial(connect_timeout, connecting).await.inspect(enable_keepalive)
+                    }
+                    None => match timeout(connect_timeout, connecting).await {
                         Ok(connected) => connected,
                         Err(_) => Err(io::ErrorKind::TimedOut.into()),
                     },
@@ -186,11 +205,11 @@ impl Way {
 
 /// Opens a plaintext TCP connection as tonic does. If the host has several IP addresses, the first
 /// one that accepts is used.
-async fn dial_plain(uri: Uri, within: Duration) -> io::Result<Stream> {
+async fn dial_plain(uri: Uri, connect_timeout: Duration) -> io::Result<Stream> {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
     connector.set_keepalive(Some(PING_INTERVAL));
-    connector.set_connect_timeout(Some(within));
+    connector.set_connect_timeout(Some(connect_timeout));
     match connector.call(uri).await {
         Ok(connected) => Ok(Stream::Plain(connected.into_inner())),
         Err(error) => Err(io::Error::other(error)),
@@ -216,9 +235,12 @@ pub(super) fn is_transport(status: &Status) -> bool {
 ///
 /// # Errors
 /// Returns the reason if there is no response within the timeout.
-pub(super) async fn greet(channel: Channel, within: Duration) -> Result<Option<Status>, String> {
+pub(super) async fn health_check(
+    channel: Channel,
+    time_limit: Duration,
+) -> Result<Option<Status>, String> {
     let mut health = HealthClient::new(channel);
-    match timeout(within, health.check(HealthCheckRequest::default())).await {
+    match timeout(time_limit, health.check(HealthCheckRequest::default())).await {
         Ok(Ok(_)) => Ok(None),
         Ok(Err(status)) if is_transport(&status) => Err(reason(&status)),
         Ok(Err(status)) => Ok(Some(status)),
@@ -279,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_can_be_dialled_is_an_address() {
+    fn parses_valid_addresses_and_rejects_invalid_ones() {
         for (text, address) in [
             ("127.0.0.1:2379", "127.0.0.1:2379"),
             ("http://127.0.0.1:2379", "127.0.0.1:2379"),

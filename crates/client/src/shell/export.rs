@@ -15,7 +15,7 @@ use types::{Bytes, Cf, Code, KeyRange, TimeStamp};
 
 use super::{Client, send, wire};
 use crate::{
-    Error, KeyLayout, LastingPair, Result, raw,
+    Error, ExpiringPair, KeyLayout, Result, raw,
     request::{Failure, StoreError, Target},
 };
 
@@ -25,12 +25,12 @@ pub struct RawExport {
     target: Target,
     range: KeyRange,
     parts: Streaming<RawExportPart>,
-    is_over: bool,
+    is_finished: bool,
 }
 
 /// The transactional keys that were written in part of a key range during a time interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct WrittenKeys {
     /// The part of the requested range that this result covers. It starts at the requested start
     /// key, and ends within that key's region or at its end.
     pub range: KeyRange,
@@ -40,12 +40,16 @@ pub struct Written {
     pub others: u64,
 }
 
+/// The former name of [`WrittenKeys`].
+#[deprecated(note = "renamed to `WrittenKeys`")]
+pub type Written = WrittenKeys;
+
 /// The part of a range that falls within one region, and a channel to the region's leader.
 struct RegionPart {
     target: Target,
     channel: Channel,
     /// The partial range in request keys.
-    asked: KeyRange,
+    request_range: KeyRange,
     /// The partial range in user keys.
     range: KeyRange,
 }
@@ -65,16 +69,17 @@ impl Client {
     /// support exports. The request is not retried.
     pub async fn export_raw(&self, range: KeyRange) -> Result<RawExport> {
         let layout = self.layout();
-        let RegionPart { target, channel, asked, range } = self.first_part(layout, range).await?;
+        let RegionPart { target, channel, request_range, range } =
+            self.first_part(layout, range).await?;
         let mut store = RawExportClient::new(channel).max_decoding_message_size(usize::MAX);
         let context = Some(wire::context(&target.context, layout));
-        let KeyRange { start: start_key, end: end_key } = asked;
-        let asked = store.export(RawExportRequest { context, start_key, end_key }).await;
-        let parts = match asked {
+        let KeyRange { start: start_key, end: end_key } = request_range;
+        let request_range = store.export(RawExportRequest { context, start_key, end_key }).await;
+        let parts = match request_range {
             Ok(parts) => parts.into_inner(),
             Err(status) => return Err(self.failed(&target, &status)),
         };
-        Ok(RawExport { client: self.clone(), target, range, parts, is_over: false })
+        Ok(RawExport { client: self.clone(), target, range, parts, is_finished: false })
     }
 
     /// Lists the transactional keys in `range` that were written after `since` and at or before
@@ -83,44 +88,55 @@ impl Client {
     ///
     /// # Errors
     /// Returns the same errors as [`Client::export_raw`].
+    pub async fn written_keys(
+        &self,
+        range: KeyRange,
+        since: TimeStamp,
+        until: TimeStamp,
+    ) -> Result<WrittenKeys> {
+        let layout = self.txn_layout();
+        let RegionPart { target, channel, request_range, mut range } =
+            self.first_part(layout, range).await?;
+        let context = Some(wire::context(&target.context, layout));
+        let KeyRange { start: start_key, end: end_key } = request_range;
+        let (since, until) = (since.0, until.0);
+        let request = WrittenRequest { context, start_key, end_key, since, until };
+        let mut store = TxnExportClient::new(channel).max_decoding_message_size(usize::MAX);
+        let response = match store.written(request).await {
+            Ok(response) => response.into_inner(),
+            Err(status) => return Err(self.failed(&target, &status)),
+        };
+        self.check(&target, response.region_error, &response.error)?;
+        let user_key = |key: Bytes| {
+            let key = layout.user_key(&key).filter(|key| range.contains(key));
+            key.ok_or_else(|| invalid_response(&target, "key outside the requested range"))
+        };
+        let keys = response.keys.into_iter().map(user_key).collect::<Result<_>>()?;
+        if !response.next_key.is_empty() {
+            range.end = user_key(response.next_key)?;
+        }
+        Ok(WrittenKeys { range, keys, others: response.others })
+    }
+
+    /// The former name of [`Self::written_keys`].
+    #[deprecated(note = "renamed to `written_keys`")]
     pub async fn written(
         &self,
         range: KeyRange,
         since: TimeStamp,
         until: TimeStamp,
-    ) -> Result<Written> {
-        let layout = self.txn_layout();
-        let RegionPart { target, channel, asked, mut range } =
-            self.first_part(layout, range).await?;
-        let context = Some(wire::context(&target.context, layout));
-        let KeyRange { start: start_key, end: end_key } = asked;
-        let (since, until) = (since.0, until.0);
-        let request = WrittenRequest { context, start_key, end_key, since, until };
-        let mut store = TxnExportClient::new(channel).max_decoding_message_size(usize::MAX);
-        let answer = match store.written(request).await {
-            Ok(answer) => answer.into_inner(),
-            Err(status) => return Err(self.failed(&target, &status)),
-        };
-        self.check(&target, answer.region_error, &answer.error)?;
-        let user_key = |key: Bytes| {
-            let key = layout.user_key(&key).filter(|key| range.contains(key));
-            key.ok_or_else(|| nonsense(&target, "key outside the requested range"))
-        };
-        let keys = answer.keys.into_iter().map(user_key).collect::<Result<_>>()?;
-        if !answer.next_key.is_empty() {
-            range.end = user_key(answer.next_key)?;
-        }
-        Ok(Written { range, keys, others: answer.others })
+    ) -> Result<WrittenKeys> {
+        self.written_keys(range, since, until).await
     }
 
     /// Locates the region of `range.start`, and restricts `range` to it.
     async fn first_part(&self, layout: KeyLayout, range: KeyRange) -> Result<RegionPart> {
-        let asked = layout.request_range(range.clone());
-        let location = self.locate(layout, &asked.start).await?;
-        let of_region = raw::clamp(&asked, &location.range, layout)?;
-        let end = match of_region.end == asked.end {
+        let request_range = layout.request_range(range.clone());
+        let location = self.locate(layout, &request_range.start).await?;
+        let clamped = raw::clamp(&request_range, &location.range, layout)?;
+        let end = match clamped.end == request_range.end {
             true => range.end,
-            false => layout.user_key(&of_region.end).ok_or_else(|| Error::BadAnswer {
+            false => layout.user_key(&clamped.end).ok_or_else(|| Error::BadAnswer {
                 who: "the scheduler".to_owned(),
                 what: "region end key is outside the keyspace".to_owned(),
             })?,
@@ -129,7 +145,7 @@ impl Client {
         let connection = self.inner.connections.get(&target.address);
         let connection = connection.map_err(|reason| unreachable(&target, reason))?;
         let range = KeyRange { start: range.start, end };
-        Ok(RegionPart { target, channel: connection.channel(), asked: of_region, range })
+        Ok(RegionPart { target, channel: connection.channel(), request_range: clamped, range })
     }
 
     /// Converts the error fields of a response into an error, and updates the region cache on a
@@ -153,7 +169,7 @@ impl Client {
             });
         }
         if !error.is_empty() {
-            let (code, message) = wire::coded(error);
+            let (code, message) = wire::split_code(error);
             return Err(Error::refused(code.unwrap_or(Code::InvalidRequest), message));
         }
         Ok(())
@@ -161,7 +177,7 @@ impl Client {
 
     /// Converts the status of a failed RPC or a broken stream into an error.
     fn failed(&self, target: &Target, status: &tonic::Status) -> Error {
-        match send::judge(status) {
+        match send::classify_status(status) {
             Ok(StoreError::Refused { code: Code::Unsupported, .. }) => {
                 let (store, address) = (target.store, &target.address);
                 let message =
@@ -172,14 +188,14 @@ impl Client {
             Ok(StoreError::Region(error)) => Error::Region(error),
             Ok(StoreError::NotNow(reason) | StoreError::Nonsense(reason))
             | Err(Failure::NotSent(reason) | Failure::NoAnswer(reason)) => {
-                self.unanswered(target);
+                self.on_store_failure(target);
                 unreachable(target, reason)
             }
         }
     }
 }
 
-fn nonsense(target: &Target, what: &str) -> Error {
+fn invalid_response(target: &Target, what: &str) -> Error {
     Error::BadAnswer { who: format!("store {}", target.store), what: what.to_owned() }
 }
 
@@ -195,8 +211,14 @@ impl RawExport {
     }
 
     /// Returns whether the whole export has been received.
+    pub fn is_finished(&self) -> bool {
+        self.is_finished
+    }
+
+    /// The former name of [`Self::is_finished`].
+    #[deprecated(note = "renamed to `is_finished`")]
     pub fn is_over(&self) -> bool {
-        self.is_over
+        self.is_finished()
     }
 
     /// Returns the next batch of pairs from one column family, in key order, or `None` at the end
@@ -205,8 +227,8 @@ impl RawExport {
     /// # Errors
     /// Returns an error if the stream fails. The caller must then discard the earlier batches,
     /// because a new export would read a different snapshot.
-    pub async fn next(&mut self) -> Result<Option<(Cf, Vec<LastingPair>)>> {
-        if self.is_over {
+    pub async fn next(&mut self) -> Result<Option<(Cf, Vec<ExpiringPair>)>> {
+        if self.is_finished {
             return Ok(None);
         }
         let part = match self.parts.message().await {
@@ -219,16 +241,16 @@ impl RawExport {
         };
         self.client.check(&self.target, part.region_error, &part.error)?;
         let layout = self.client.layout();
-        let nonsense = |what| nonsense(&self.target, what);
-        let cf = Cf::parse(&part.cf).ok_or_else(|| nonsense("unknown column family"))?;
+        let invalid = |what| invalid_response(&self.target, what);
+        let cf = Cf::parse(&part.cf).ok_or_else(|| invalid("unknown column family"))?;
         let mut pairs = Vec::with_capacity(part.records.len());
         for record in part.records {
             let key = layout.user_key(&record.key).filter(|key| self.range.contains(key));
-            let key = key.ok_or_else(|| nonsense("key outside the requested range"))?;
+            let key = key.ok_or_else(|| invalid("key outside the requested range"))?;
             let expire_at_ms = (record.expire_at_ms != 0).then_some(record.expire_at_ms);
-            pairs.push(LastingPair { key, value: record.value, expire_at_ms });
+            pairs.push(ExpiringPair { key, value: record.value, expire_at_ms });
         }
-        self.is_over = part.is_last;
+        self.is_finished = part.is_last;
         Ok(Some((cf, pairs)))
     }
 }

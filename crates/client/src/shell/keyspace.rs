@@ -88,7 +88,7 @@ impl Client {
             return Err(Error::refused(Code::ApiVersionMismatch, message));
         }
         let scheduler = &self.inner.scheduler;
-        let loaded = scheduler.ask(|channel| {
+        let loaded = scheduler.call_with_failover(|channel| {
             let (header, name) = (scheduler.header(), name.to_owned());
             let request = keyspacepb::LoadKeyspaceRequest { header, name, ..Default::default() };
             async move { KeyspaceClient::new(channel).load_keyspace(request).await }
@@ -123,7 +123,7 @@ impl Client {
         let mut all: Vec<Keyspace> = Vec::new();
         loop {
             let start = StartKeyspace::StartId(all.last().map_or(0, |last| last.id + 1));
-            let listed = scheduler.ask(|channel| {
+            let listed = scheduler.call_with_failover(|channel| {
                 let request = keyspacepb::GetAllKeyspacesRequest {
                     header: scheduler.header(),
                     start_keyspace: Some(start),
@@ -167,14 +167,14 @@ impl Client {
         let mut reached = KeyspaceState::Enabled;
         if !response.is_success() {
             let text = serde_json::from_str(&response.body).unwrap_or(response.body);
-            let (code, reason) = wire::coded(text.trim());
+            let (code, reason) = wire::split_code(text.trim());
             let message = format!("cannot create keyspace {name}: {reason}");
             let error = Error::Scheduler { code: code.unwrap_or(Code::InvalidRequest), message };
             reached = self.keyspaces().await?.into_iter().find(is_same).ok_or(error)?.state;
         }
         let scheduler = &self.inner.scheduler;
         for next in KeyspaceState::ALL.into_iter().filter(|next| reached < *next && next <= state) {
-            let updated = scheduler.ask(|channel| {
+            let updated = scheduler.call_with_failover(|channel| {
                 let request = keyspacepb::UpdateKeyspaceStateRequest {
                     header: scheduler.header(),
                     keyspace: Some(update_keyspace_state_request::Keyspace::Id(*id)),
@@ -187,13 +187,14 @@ impl Client {
         Ok(())
     }
 
-    /// Posts to the first scheduler member that responds. Followers forward the request to the leader.
-    async fn post(&self, path: &str, body: &str) -> Result<http::Answer> {
+    /// Posts to the first scheduler member that responds. Followers forward the request to the
+    /// leader.
+    async fn post(&self, path: &str, body: &str) -> Result<http::Response> {
         let (scheduler, request) = (&self.inner.scheduler, format!("POST {path}"));
         let (security, timeout) = (scheduler.security(), self.inner.call.timeout);
         let mut failures = Vec::new();
         for endpoint in scheduler.in_order() {
-            let reason = match http::ask(security, &endpoint, &request, body, timeout).await {
+            let reason = match http::send(security, &endpoint, &request, body, timeout).await {
                 Ok(response) if !matches!(response.status, 0 | 503) => return Ok(response),
                 Ok(response) => format!("HTTP status {}", response.status),
                 Err(error) => error.to_string(),

@@ -30,17 +30,17 @@ mod cluster;
 mod commands;
 mod connections;
 pub mod dial;
-mod doors;
 mod export;
+mod failover;
 pub mod http;
 mod keyspace;
+mod liveness;
 mod raw;
 mod routing;
 pub mod scheduler;
-mod search;
 mod send;
 mod send_txn;
-mod silence;
+mod tls_probe;
 mod tso;
 mod txn;
 pub mod wire;
@@ -61,15 +61,17 @@ use tokio::time::Instant;
 use types::{ApiMode, ClusterId, KeyMode, TimeStamp};
 
 use crate::{
-    Answer, Call, CallOptions, Error, Input, KeyLayout, Output, RegionCache, Request, Result,
-    raw::{Anchor, anchor},
+    Call, CallOptions, Error, Input, KeyLayout, Output, RegionCache, Request, Response, Result,
+    raw::{RoutingKey, routing_key},
     request::Failure,
 };
 
 pub use cluster::{
     FeatureLevels, MemberInfo, RegionInfo, StoreInfo, StoreLevel, StoreState, StoreStats,
 };
-pub use export::{RawExport, Written};
+#[allow(deprecated, reason = "released name")]
+pub use export::Written;
+pub use export::{RawExport, WrittenKeys};
 pub use raw::RawClient;
 pub use txn::{Snapshot, Transaction, TxnClient};
 
@@ -176,7 +178,7 @@ impl Client {
         let scheduler =
             Scheduler::with_security(endpoints, options.connect_timeout, security.clone())?;
         let scheduler = Arc::new(scheduler);
-        scheduler.meet().await?;
+        scheduler.ensure_cluster_id().await?;
         let api_mode = match options.api_mode {
             Some(mode) => Some(mode),
             None => scheduler.cluster_state().await.map(|_| scheduler.api_mode())?,
@@ -192,7 +194,7 @@ impl Client {
             ),
             routes: Mutex::new(RegionCache::new()),
             call: options.call,
-            seed: options.seed.unwrap_or_else(draw_seed),
+            seed: options.seed.unwrap_or_else(random_seed),
             calls: AtomicU64::new(0),
             epoch: Instant::now(),
         };
@@ -250,7 +252,7 @@ impl Client {
     }
 
     /// Runs one operation to completion.
-    pub(crate) async fn run(&self, request: Request, options: CallOptions) -> Result<Answer> {
+    pub(crate) async fn run(&self, request: Request, options: CallOptions) -> Result<Response> {
         self.run_with_ttls(request, options, None).await
     }
 
@@ -260,13 +262,13 @@ impl Client {
         request: Request,
         mut options: CallOptions,
         ttls: Option<&send::Ttls>,
-    ) -> Result<Answer> {
+    ) -> Result<Response> {
         options.timeout = self.wait_for_scope(options.timeout).await?;
         let inner = &*self.inner;
         let layout = self.layout_of(&request);
         let mut call = Call::new(request, layout, options, self.next_seed());
         let mut outputs = Vec::with_capacity(1);
-        let mut under_way = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         let mut input = Input::Start;
         loop {
             {
@@ -277,17 +279,17 @@ impl Client {
             // `FuturesUnordered` for them.
             input = match outputs.pop() {
                 Some(Output::Done(result)) => return result,
-                Some(output) if outputs.is_empty() && under_way.is_empty() => {
+                Some(output) if outputs.is_empty() && in_flight.is_empty() => {
                     self.perform(output, ttls).await
                 }
                 output => {
-                    under_way.extend(
+                    in_flight.extend(
                         output
                             .into_iter()
                             .chain(outputs.drain(..))
                             .map(|output| self.perform(output, ttls)),
                     );
-                    under_way.next().await.expect("an unfinished call must have a pending output")
+                    in_flight.next().await.expect("an unfinished call must have a pending output")
                 }
             };
         }
@@ -314,7 +316,7 @@ impl Client {
                 Output::Send { piece, mut target, request, timeout } => {
                     target.context.cluster_id = inner.scheduler.cluster_id();
                     let connection = match &request {
-                        Request::Txn(command) if command.is_left_behind() => {
+                        Request::Txn(command) if command.is_cleanup() => {
                             inner.connections.background(&target.address)
                         }
                         _ => inner.connections.get(&target.address),
@@ -325,11 +327,11 @@ impl Client {
                     };
                     let layout = self.layout_of(&request);
                     if self.scope() == Scope::FullKeys {
-                        let (Anchor::At(key) | Anchor::Before(key)) = anchor(&request);
+                        let (RoutingKey::At(key) | RoutingKey::Before(key)) = routing_key(&request);
                         target.context.api_version = self.scope().api_version(layout, &key);
                     }
-                    let answered = send::to_store(connection, &target, request, layout, ttls);
-                    match tokio::time::timeout(timeout, answered).await {
+                    let sending = send::to_store(connection, &target, request, layout, ttls);
+                    match tokio::time::timeout(timeout, sending).await {
                         Ok(Ok(reply)) => Input::Reply(piece, reply),
                         Ok(Err(failure)) => Input::Failed(piece, failure),
                         Err(_) => Input::Failed(
@@ -368,6 +370,6 @@ impl Inner {
 }
 
 /// Returns a random seed, using the standard library's per-process entropy.
-fn draw_seed() -> u64 {
+fn random_seed() -> u64 {
     RandomState::new().build_hasher().finish()
 }

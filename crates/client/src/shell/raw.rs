@@ -6,7 +6,7 @@ use types::{Bytes, Cf, KeyRange};
 
 use super::{Client, send::Ttls};
 use crate::{
-    Answer, CallOptions, Checksum, Direction, Error, Pair, Request, Result, TimeToLive,
+    CallOptions, Checksum, Direction, Error, Pair, Request, Response, Result, TimeToLive,
     call::AmbiguousWrites, request::ttl_secs,
 };
 
@@ -49,14 +49,14 @@ impl RawClient {
         self
     }
 
-    async fn run(&self, request: Request) -> Result<Answer> {
+    async fn run(&self, request: Request) -> Result<Response> {
         self.client.run(request, self.options).await
     }
 
-    async fn done(&self, request: Request) -> Result<()> {
+    async fn run_write(&self, request: Request) -> Result<()> {
         match self.run(request).await? {
-            Answer::Done => Ok(()),
-            other => Err(surprise(&other)),
+            Response::Done => Ok(()),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -66,8 +66,8 @@ impl RawClient {
     /// See [`RawClient`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
         match self.run(Request::Get { cf: self.cf, key: key.into() }).await? {
-            Answer::Value(value) => Ok(value),
-            other => Err(surprise(&other)),
+            Response::Value(value) => Ok(value),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -81,8 +81,8 @@ impl RawClient {
     ) -> Result<Vec<Pair>> {
         let keys = keys.into_iter().map(Into::into).collect();
         match self.run(Request::BatchGet { cf: self.cf, keys }).await? {
-            Answer::Pairs(pairs) => Ok(pairs),
-            other => Err(surprise(&other)),
+            Response::Pairs(pairs) => Ok(pairs),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -106,7 +106,7 @@ impl RawClient {
         ttl: Option<Duration>,
     ) -> Result<()> {
         let (key, value) = (key.into(), value.into());
-        self.done(Request::Put { cf: self.cf, key, value, ttl_secs: ttl_secs(ttl) }).await
+        self.run_write(Request::Put { cf: self.cf, key, value, ttl_secs: ttl_secs(ttl) }).await
     }
 
     /// Writes all `pairs`, with an optional TTL. If a key appears more than once, its last value
@@ -120,7 +120,7 @@ impl RawClient {
         ttl: Option<Duration>,
     ) -> Result<()> {
         let pairs = pairs.into_iter().collect();
-        self.done(Request::BatchPut { cf: self.cf, pairs, ttl_secs: ttl_secs(ttl) }).await
+        self.run_write(Request::BatchPut { cf: self.cf, pairs, ttl_secs: ttl_secs(ttl) }).await
     }
 
     /// Writes all `pairs`, each with its own TTL. If a key appears more than once, its last pair
@@ -149,7 +149,7 @@ impl RawClient {
     /// # Errors
     /// See [`RawClient`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
-        self.done(Request::Delete { cf: self.cf, key: key.into() }).await
+        self.run_write(Request::Delete { cf: self.cf, key: key.into() }).await
     }
 
     /// Deletes `keys`, ignoring those that do not exist.
@@ -161,7 +161,7 @@ impl RawClient {
         keys: impl IntoIterator<Item = K>,
     ) -> Result<()> {
         let keys = keys.into_iter().map(Into::into).collect();
-        self.done(Request::BatchDelete { cf: self.cf, keys }).await
+        self.run_write(Request::BatchDelete { cf: self.cf, keys }).await
     }
 
     /// Deletes all keys in `range`. This is not atomic, because regions are processed one at a
@@ -170,7 +170,7 @@ impl RawClient {
     /// # Errors
     /// See [`RawClient`].
     pub async fn delete_range(&self, range: KeyRange) -> Result<()> {
-        self.done(Request::DeleteRange { cf: self.cf, range }).await
+        self.run_write(Request::DeleteRange { cf: self.cf, range }).await
     }
 
     /// Returns the first `limit` pairs in `range`, in ascending key order. Each region is read at a
@@ -195,8 +195,8 @@ impl RawClient {
         keys_only: bool,
     ) -> Result<Vec<Pair>> {
         match self.run(Request::Scan { cf: self.cf, range, limit, keys_only, direction }).await? {
-            Answer::Pairs(pairs) => Ok(pairs),
-            other => Err(surprise(&other)),
+            Response::Pairs(pairs) => Ok(pairs),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -218,8 +218,8 @@ impl RawClient {
         let request =
             Request::CompareAndSwap { cf: self.cf, key, expected, new, ttl_secs: ttl_secs(ttl) };
         match self.run(request).await? {
-            Answer::Swapped { swapped, previous } => Ok((swapped, previous)),
-            other => Err(surprise(&other)),
+            Response::Swapped { swapped, previous } => Ok((swapped, previous)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -229,8 +229,8 @@ impl RawClient {
     /// See [`RawClient`].
     pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<TimeToLive> {
         match self.run(Request::Ttl { cf: self.cf, key: key.into() }).await? {
-            Answer::Ttl(ttl) => Ok(ttl),
-            other => Err(surprise(&other)),
+            Response::Ttl(ttl) => Ok(ttl),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -240,14 +240,14 @@ impl RawClient {
     /// See [`RawClient`].
     pub async fn checksum(&self, range: KeyRange) -> Result<Checksum> {
         match self.run(Request::Checksum { range }).await? {
-            Answer::Checksum(sum) => Ok(sum),
-            other => Err(surprise(&other)),
+            Response::Checksum(sum) => Ok(sum),
+            other => Err(unexpected_response(&other)),
         }
     }
 }
 
 /// Returns the error for a response that does not match its request type, which would be a bug in
 /// `raw::Merge`.
-fn surprise(answer: &Answer) -> Error {
-    Error::BadAnswer { who: "this client".to_owned(), what: format!("{answer:?}") }
+fn unexpected_response(response: &Response) -> Error {
+    Error::BadAnswer { who: "this client".to_owned(), what: format!("{response:?}") }
 }

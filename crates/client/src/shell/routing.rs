@@ -8,7 +8,7 @@ use types::Bytes;
 use super::{Client, wire};
 use crate::{
     Error, KeyLayout, Result,
-    backoff::{Backoff, Obstacle},
+    backoff::{Backoff, BackoffReason},
     region_cache::{Located, Location},
     request::{StoreError, Target},
 };
@@ -23,31 +23,31 @@ impl Client {
     pub async fn locate(&self, layout: KeyLayout, key: &Bytes) -> Result<Location> {
         let inner = &*self.inner;
         let api_version = self.scope().api_version(layout, key);
-        let (key, began) = (layout.region_key(key), Instant::now());
+        let (key, started) = (layout.region_key(key), Instant::now());
         let mut backoff = Backoff::new(self.next_seed());
         loop {
-            let question = match inner.routes().locate(&key) {
+            let query = match inner.routes().locate(&key) {
                 Located::At(mut location) => {
                     location.target.context.api_version = api_version;
                     location.target.context.cluster_id = inner.scheduler.cluster_id();
                     return Ok(location);
                 }
-                Located::Ask(question) => question,
+                Located::Ask(query) => query,
             };
-            let reply = inner.scheduler.route(question.clone()).await;
-            let learnt = inner.routes().on_route(Some(&question), reply);
+            let reply = inner.scheduler.route(query.clone()).await;
+            let updated = inner.routes().on_route(Some(&query), reply);
             // Check the deadline even on success, in case the scheduler keeps returning routes that
             // do not resolve the key.
-            let is_late = inner.call.timeout <= began.elapsed();
-            match learnt {
-                Ok(()) if !is_late => {}
-                Err(error) if !is_late && error.is_retryable() => {
-                    sleep(backoff.next(Obstacle::Scheduler)).await;
+            let is_expired = inner.call.timeout <= started.elapsed();
+            match updated {
+                Ok(()) if !is_expired => {}
+                Err(error) if !is_expired && error.is_retryable() => {
+                    sleep(backoff.next(BackoffReason::Scheduler)).await;
                 }
                 Err(error) => return Err(error),
                 Ok(()) => {
                     let (operation, cause) = ("region lookup".to_owned(), None);
-                    return Err(Error::Timeout { operation, after: began.elapsed(), cause });
+                    return Err(Error::Timeout { operation, after: started.elapsed(), cause });
                 }
             }
         }
@@ -58,21 +58,33 @@ impl Client {
     ///
     /// # Errors
     /// Returns the error if a retry cannot succeed or could execute the request twice.
-    pub fn refused(&self, target: &Target, error: errorpb::Error) -> Result<Obstacle> {
+    pub fn on_region_error(&self, target: &Target, error: errorpb::Error) -> Result<BackoffReason> {
         match wire::region_error(error, &target.context) {
             StoreError::Region(error) => {
                 match self.inner.routes().on_region_error(target, &error) {
-                    Some((obstacle, _)) => Ok(obstacle),
+                    Some((reason, _)) => Ok(reason),
                     None => Err(error.into()),
                 }
             }
             StoreError::Refused { code, message } => Err(Error::Refused { code, message }),
-            StoreError::NotNow(_) | StoreError::Nonsense(_) => Ok(Obstacle::NoLeader),
+            StoreError::NotNow(_) | StoreError::Nonsense(_) => Ok(BackoffReason::NoLeader),
         }
     }
 
+    /// The former name of [`Self::on_region_error`].
+    #[deprecated(note = "renamed to `on_region_error`")]
+    pub fn refused(&self, target: &Target, error: errorpb::Error) -> Result<BackoffReason> {
+        self.on_region_error(target, error)
+    }
+
     /// Updates the region cache after a request to `target` received no response.
-    pub fn unanswered(&self, target: &Target) {
+    pub fn on_store_failure(&self, target: &Target) {
         self.inner.routes().on_store_failure(target.context.region_id, target.store);
+    }
+
+    /// The former name of [`Self::on_store_failure`].
+    #[deprecated(note = "renamed to `on_store_failure`")]
+    pub fn unanswered(&self, target: &Target) {
+        self.on_store_failure(target)
     }
 }

@@ -39,22 +39,22 @@ use types::{ApiMode, ClusterId, Code, KeyMode, typed::address};
 
 use super::{
     ClusterState,
-    dial::{self, Way},
-    search::Search,
+    dial::{self, Dialer},
+    failover::Failover,
     wire,
 };
 use crate::{
     Error, Result,
     error::EndpointFailure,
-    request::{Question, Route},
+    request::{Route, RouteQuery},
 };
 
 /// The timeout for a quick `GetMembers` request. It is short because another member may know the
 /// leader.
-const LOOK_MAX: Duration = Duration::from_millis(200);
+const LEADER_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How long the cached member list is used before it is refreshed.
-const MEMBERS_FRESH: Duration = Duration::from_secs(5);
+const MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The poll interval while waiting for the first store to choose the API mode.
 const API_MODE_POLL: Duration = Duration::from_millis(100);
@@ -77,7 +77,7 @@ pub struct Scheduler {
 struct Members {
     /// The configured endpoints. They are always kept, because the advertised addresses may be
     /// unreachable from this host.
-    given: Vec<String>,
+    configured: Vec<String>,
     /// The client addresses that the members advertise.
     advertised: Vec<String>,
     /// The number of members, or 0 if unknown.
@@ -86,10 +86,10 @@ struct Members {
     /// The member that responded most recently.
     preferred: Option<String>,
     /// When the member list was last requested.
-    asked: Option<Instant>,
+    refreshed_at: Option<Instant>,
     /// Members whose last request timed out. They are tried last, because a timeout is the most
     /// expensive failure.
-    silent: HashSet<String>,
+    unresponsive: HashSet<String>,
     channels: HashMap<String, Channel>,
 }
 
@@ -97,41 +97,49 @@ impl Members {
     /// Returns the addresses to try, in order of preference and without duplicates.
     fn in_order(&self) -> Vec<String> {
         let mut order: Vec<String> = Vec::new();
-        for address in
-            self.preferred.iter().chain(&self.leader).chain(&self.given).chain(&self.advertised)
+        for address in self
+            .preferred
+            .iter()
+            .chain(&self.leader)
+            .chain(&self.configured)
+            .chain(&self.advertised)
         {
             if !order.contains(address) {
                 order.push(address.clone());
             }
         }
-        order.sort_by_key(|address| self.silent.contains(address));
+        order.sort_by_key(|address| self.unresponsive.contains(address));
         order
     }
 
     /// Records a response from `address` at `now`. If the member list should be refreshed, returns
     /// the timeout for that request.
-    fn answered(&mut self, address: &str, now: Instant) -> Option<Duration> {
-        self.silent.remove(address);
+    fn record_response(&mut self, address: &str, now: Instant) -> Option<Duration> {
+        self.unresponsive.remove(address);
         let is_known = self.preferred.as_deref() == Some(address);
-        if is_known && self.asked.is_some_and(|asked| now < asked + MEMBERS_FRESH) {
+        if is_known
+            && self
+                .refreshed_at
+                .is_some_and(|refreshed_at| now < refreshed_at + MEMBERS_REFRESH_INTERVAL)
+        {
             return None;
         }
         self.preferred = Some(address.to_owned());
-        self.asked = Some(now);
-        Some(if is_known { LOOK_MAX } else { Duration::MAX })
+        self.refreshed_at = Some(now);
+        Some(if is_known { LEADER_PROBE_TIMEOUT } else { Duration::MAX })
     }
 
     /// Records the first `GetMembers` response, which came from `address`.
-    fn meet(&mut self, address: String, response: &pdpb::GetMembersResponse) {
-        self.learn(response);
+    fn record_first_response(&mut self, address: String, response: &pdpb::GetMembersResponse) {
+        self.update(response);
         // A sole member is the leader, even if it advertises a different address.
-        let is_alone = response.members.len() == 1;
-        if is_alone || self.leader.as_ref().is_none_or(|leader| *leader == address) {
+        let is_sole_member = response.members.len() == 1;
+        if is_sole_member || self.leader.as_ref().is_none_or(|leader| *leader == address) {
             self.preferred = Some(address);
         }
     }
 
-    fn learn(&mut self, response: &pdpb::GetMembersResponse) {
+    fn update(&mut self, response: &pdpb::GetMembersResponse) {
         let urls = |member: &pdpb::Member| -> Vec<String> {
             let known = |url: &String| address::host_port_with_tls(url).ok().map(str::to_owned);
             member.client_urls.iter().filter_map(known).collect()
@@ -152,14 +160,14 @@ impl Members {
         if let Some(channel) = self.channels.get(address) {
             return Ok(channel.clone());
         }
-        let channel = Way::to(address, timeout, security)?.connect_lazy();
+        let channel = Dialer::to(address, timeout, security)?.connect_lazy();
         self.channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }
 }
 
 /// An in-flight scheduler request. It is boxed so that calling crates do not compile it again.
-type Asking<'a, T> = BoxFuture<'a, Result<T>>;
+type RpcFuture<'a, T> = BoxFuture<'a, Result<T>>;
 
 /// Creates an endless stream of region heartbeats. It is called once for each member that is tried,
 /// because a stream cannot be sent twice.
@@ -191,9 +199,9 @@ macro_rules! calls {
             ///
             /// # Errors
             /// Returns an error if no member responds or the scheduler rejects the request.
-            pub fn $call(&self, request: pdpb::$request) -> Asking<'_, pdpb::$response> {
+            pub fn $call(&self, request: pdpb::$request) -> RpcFuture<'_, pdpb::$response> {
                 Box::pin(async move {
-                    let rpc = self.ask(|channel| {
+                    let rpc = self.call_with_failover(|channel| {
                         let mut request = request.clone();
                         request.header = self.header();
                         async move { PdClient::new(channel).$call(request).await }
@@ -240,8 +248,8 @@ macro_rules! own_calls {
             ///
             /// # Errors
             /// Returns an error if no member responds or the scheduler rejects the request.
-            pub fn $call(&self, request: internal::$request) -> Asking<'_, internal::$response> {
-                Box::pin(self.ask(move |channel| {
+            pub fn $call(&self, request: internal::$request) -> RpcFuture<'_, internal::$response> {
+                Box::pin(self.call_with_failover(move |channel| {
                     let mut request = request.clone();
                     request.cluster_id = self.cluster_id().0;
                     async move { PlacementClient::new(channel).$call(request).await }
@@ -285,10 +293,10 @@ impl Scheduler {
         let mut members = Members::default();
         for endpoint in endpoints {
             let text = endpoint.as_ref();
-            for address in address::several(text) {
+            for address in address::split_list(text) {
                 let address = dial::host_port_for(address, &security)?.to_owned();
-                if !members.given.contains(&address) {
-                    members.given.push(address);
+                if !members.configured.contains(&address) {
+                    members.configured.push(address);
                 }
             }
         }
@@ -334,8 +342,8 @@ impl Scheduler {
     }
 
     /// Returns the configured endpoints.
-    pub(super) fn given(&self) -> Vec<String> {
-        self.members().given.clone()
+    pub(super) fn configured(&self) -> Vec<String> {
+        self.members().configured.clone()
     }
 
     /// Returns the channel to the member at `address`.
@@ -344,27 +352,27 @@ impl Scheduler {
     }
 
     /// Fetches the cluster id unless it is already known. Concurrent callers share one request.
-    pub(super) async fn meet(&self) -> Result<()> {
-        self.cluster_id.get_or_try_init(|| self.ask_everybody()).await.map(drop)
+    pub(super) async fn ensure_cluster_id(&self) -> Result<()> {
+        self.cluster_id.get_or_try_init(|| self.fetch_cluster_id()).await.map(drop)
     }
 
     /// Sends `GetMembers` to all addresses concurrently, and returns the cluster id from the first
     /// successful response.
-    async fn ask_everybody(&self) -> Result<ClusterId> {
-        let mut asked = FuturesUnordered::new();
+    async fn fetch_cluster_id(&self) -> Result<ClusterId> {
+        let mut requests = FuturesUnordered::new();
         for address in self.in_order() {
             let channel = self.channel(&address)?;
-            asked.push(async move {
-                let answer = within(self.timeout, get_members(channel)).await;
-                let answer = answer.and_then(|response| Ok((cluster_of(&response)?, response)));
-                (address, answer)
+            requests.push(async move {
+                let result = with_timeout(self.timeout, get_members(channel)).await;
+                let result = result.and_then(|response| Ok((cluster_of(&response)?, response)));
+                (address, result)
             });
         }
         let mut failures = Vec::new();
-        while let Some((address, answer)) = asked.next().await {
-            match answer {
+        while let Some((address, result)) = requests.next().await {
+            match result {
                 Ok((cluster_id, response)) => {
-                    self.members().meet(address, &response);
+                    self.members().record_first_response(address, &response);
                     return Ok(cluster_id);
                 }
                 Err(reason) => failures.push(EndpointFailure { endpoint: address, reason }),
@@ -376,43 +384,46 @@ impl Scheduler {
 
     /// Records a response from `address`. Refreshes the member list if a different member responded
     /// than last time, or if the list is stale.
-    pub(super) async fn answered(&self, address: &str) {
-        let Some(patience) = self.members().answered(address, Instant::now()) else { return };
+    pub(super) async fn record_response(&self, address: &str) {
+        let Some(time_limit) = self.members().record_response(address, Instant::now()) else {
+            return;
+        };
         let Ok(channel) = self.channel(address) else { return };
-        if let Ok(response) = within(patience.min(self.timeout), get_members(channel)).await {
-            self.members().learn(&response);
+        if let Ok(response) = with_timeout(time_limit.min(self.timeout), get_members(channel)).await
+        {
+            self.members().update(&response);
         }
     }
 
     /// Records that a request to `address` timed out.
-    pub(super) fn fell_silent(&self, address: &str) {
-        self.members().silent.insert(address.to_owned());
+    pub(super) fn record_timeout(&self, address: &str) {
+        self.members().unresponsive.insert(address.to_owned());
     }
 
     /// Returns whether the scheduler appears to have a single member. The configured endpoints
     /// count too, because a new cluster may not list all its members yet.
-    pub(super) fn is_alone(&self) -> bool {
+    pub(super) fn is_single_member(&self) -> bool {
         let members = self.members();
-        members.count < 2 && members.given.len() < 2
+        members.count < 2 && members.configured.len() < 2
     }
 
     /// Queries all members concurrently for the leader and the current addresses. Returns the first
     /// reported leader that is not marked unresponsive.
-    pub(super) async fn look_for_leader(&self) -> Option<String> {
-        let mut asked = FuturesUnordered::new();
+    pub(super) async fn find_leader(&self) -> Option<String> {
+        let mut requests = FuturesUnordered::new();
         for address in self.in_order() {
             let Ok(channel) = self.channel(&address) else { continue };
-            asked.push(within(LOOK_MAX, get_members(channel)));
+            requests.push(with_timeout(LEADER_PROBE_TIMEOUT, get_members(channel)));
         }
-        while let Some(answer) = asked.next().await {
-            let Ok(response) = answer else { continue };
+        while let Some(result) = requests.next().await {
+            let Ok(response) = result else { continue };
             if cluster_of(&response) != Ok(self.cluster_id()) {
                 continue;
             }
             let mut members = self.members();
-            members.learn(&response);
+            members.update(&response);
             let leader = members.leader.clone();
-            if leader.as_ref().is_some_and(|leader| !members.silent.contains(leader)) {
+            if leader.as_ref().is_some_and(|leader| !members.unresponsive.contains(leader)) {
                 return leader;
             }
         }
@@ -420,25 +431,28 @@ impl Scheduler {
     }
 
     /// Sends a request to each member in turn until one responds.
-    pub(super) async fn ask<T, F>(&self, question: impl Fn(Channel) -> F) -> Result<T>
+    pub(super) async fn call_with_failover<T, F>(
+        &self,
+        make_rpc: impl Fn(Channel) -> F,
+    ) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.meet().await?;
-        let mut search = Search::new(self);
+        self.ensure_cluster_id().await?;
+        let mut failover = Failover::new(self);
         loop {
-            let (address, patience) = search.next().await?;
-            let asked = question(self.channel(&address)?);
-            match tokio::time::timeout(patience, asked).await {
-                Ok(Ok(answer)) => {
-                    self.answered(&address).await;
-                    return Ok(answer.into_inner());
+            let (address, time_limit) = failover.next().await?;
+            let rpc = make_rpc(self.channel(&address)?);
+            match tokio::time::timeout(time_limit, rpc).await {
+                Ok(Ok(response)) => {
+                    self.record_response(&address).await;
+                    return Ok(response.into_inner());
                 }
-                Ok(Err(status)) if is_elsewhere(&status) => {
-                    search.refused(address, dial::reason(&status));
+                Ok(Err(status)) if should_fail_over(&status) => {
+                    failover.on_unavailable(address, dial::reason(&status));
                 }
-                Ok(Err(status)) => search.rejected(address, refusal(&status))?,
-                Err(_) => search.fell_silent(address, patience),
+                Ok(Err(status)) => failover.on_rejected(address, status_to_error(&status))?,
+                Err(_) => failover.on_timeout(address, time_limit),
             }
         }
     }
@@ -450,13 +464,13 @@ impl Scheduler {
     pub fn region_heartbeat(
         &self,
         reports: Reports,
-    ) -> Asking<'_, BoxStream<'static, Result<pdpb::RegionHeartbeatResponse, Status>>> {
+    ) -> RpcFuture<'_, BoxStream<'static, Result<pdpb::RegionHeartbeatResponse, Status>>> {
         Box::pin(async move {
-            let asked = self.ask(|channel| {
+            let rpc = self.call_with_failover(|channel| {
                 let reports = WithHeader { header: self.header(), reports: reports() };
                 async move { PdClient::new(channel).region_heartbeat(reports).await }
             });
-            Ok(asked.await?.boxed())
+            Ok(rpc.await?.boxed())
         })
     }
 
@@ -464,12 +478,12 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns an error if no member responds or the scheduler rejects the request.
-    pub async fn route(&self, question: Question) -> Result<Route> {
+    pub async fn route(&self, query: RouteQuery) -> Result<Route> {
         let request = |region_key| pdpb::GetRegionRequest { region_key, ..Default::default() };
-        match question {
-            Question::RegionOf(key) => region_route(self.get_region(request(key)).await),
-            Question::RegionBefore(key) => region_route(self.get_prev_region(request(key)).await),
-            Question::Store(store) => {
+        match query {
+            RouteQuery::RegionOf(key) => region_route(self.get_region(request(key)).await),
+            RouteQuery::RegionBefore(key) => region_route(self.get_prev_region(request(key)).await),
+            RouteQuery::Store(store) => {
                 let request = pdpb::GetStoreRequest { header: None, store_id: store.0 };
                 Ok(match self.get_store(request).await?.store {
                     Some(found)
@@ -488,8 +502,8 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns an error if no member responds. PD lacks this RPC and returns [`Code::Unsupported`].
-    pub fn get_cluster_state(&self) -> Asking<'_, internal::GetClusterStateResponse> {
-        Box::pin(self.ask(move |channel| {
+    pub fn get_cluster_state(&self) -> RpcFuture<'_, internal::GetClusterStateResponse> {
+        Box::pin(self.call_with_failover(move |channel| {
             let request = internal::GetClusterStateRequest { cluster_id: self.cluster_id().0 };
             async move { PlacementClient::new(channel).get_cluster_state(request).await }
         }))
@@ -500,13 +514,19 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns an error if no member responds or the scheduler rejects the request.
-    pub fn latch_key_mode(&self, wanted: KeyMode) -> Asking<'_, internal::LatchKeyModeResponse> {
+    pub fn pin_key_mode(&self, wanted: KeyMode) -> RpcFuture<'_, internal::LatchKeyModeResponse> {
         let wanted = wire::key_mode_to_proto(Some(wanted)).into();
-        Box::pin(self.ask(move |channel| {
+        Box::pin(self.call_with_failover(move |channel| {
             let cluster_id = self.cluster_id().0;
             let request = internal::LatchKeyModeRequest { cluster_id, wanted };
             async move { PlacementClient::new(channel).latch_key_mode(request).await }
         }))
+    }
+
+    /// The former name of [`Self::pin_key_mode`].
+    #[deprecated(note = "renamed to `pin_key_mode`")]
+    pub fn latch_key_mode(&self, wanted: KeyMode) -> RpcFuture<'_, internal::LatchKeyModeResponse> {
+        self.pin_key_mode(wanted)
     }
 
     /// Reports the highest ids and timestamps that a store has seen. Fills in the cluster id of
@@ -518,8 +538,8 @@ impl Scheduler {
     pub fn report_seen(
         &self,
         seen: internal::ReportSeenRequest,
-    ) -> Asking<'_, internal::ReportSeenResponse> {
-        Box::pin(self.ask(move |channel| {
+    ) -> RpcFuture<'_, internal::ReportSeenResponse> {
+        Box::pin(self.call_with_failover(move |channel| {
             let seen = internal::ReportSeenRequest { cluster_id: self.cluster_id().0, ..seen };
             async move { PlacementClient::new(channel).report_seen(seen).await }
         }))
@@ -530,15 +550,24 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns an error if no member responds or the leader rejects the request.
-    pub fn take_in(
+    pub fn add_member(
         &self,
         request: internal::TakeInRequest,
-    ) -> Asking<'_, internal::TakeInResponse> {
-        Box::pin(self.ask(move |channel| {
+    ) -> RpcFuture<'_, internal::TakeInResponse> {
+        Box::pin(self.call_with_failover(move |channel| {
             let request =
                 internal::TakeInRequest { cluster_id: self.cluster_id().0, ..request.clone() };
             async move { MembersClient::new(channel).take_in(request).await }
         }))
+    }
+
+    /// The former name of [`Self::add_member`].
+    #[deprecated(note = "renamed to `add_member`")]
+    pub fn take_in(
+        &self,
+        request: internal::TakeInRequest,
+    ) -> RpcFuture<'_, internal::TakeInResponse> {
+        self.add_member(request)
     }
 
     /// Returns the responding member's identity and its view of the membership, including learners.
@@ -546,19 +575,25 @@ impl Scheduler {
     /// # Errors
     /// Returns an error if no member responds. PD and the first tinykv release return
     /// [`Code::Unsupported`].
-    pub fn introduce(&self) -> Asking<'_, internal::IntroduceResponse> {
+    pub fn describe_members(&self) -> RpcFuture<'_, internal::IntroduceResponse> {
         let request = internal::IntroduceRequest {};
-        Box::pin(self.ask(move |channel| async move {
+        Box::pin(self.call_with_failover(move |channel| async move {
             MembersClient::new(channel).introduce(request).await
         }))
+    }
+
+    /// The former name of [`Self::describe_members`].
+    #[deprecated(note = "renamed to `describe_members`")]
+    pub fn introduce(&self) -> RpcFuture<'_, internal::IntroduceResponse> {
+        self.describe_members()
     }
 
     /// Removes a scheduler member.
     ///
     /// # Errors
     /// Returns an error if no member responds or the leader rejects the request.
-    pub fn remove_member(&self, member_id: u64) -> Asking<'_, internal::MemberDone> {
-        Box::pin(self.ask(move |channel| {
+    pub fn remove_member(&self, member_id: u64) -> RpcFuture<'_, internal::MemberDone> {
+        Box::pin(self.call_with_failover(move |channel| {
             let request = internal::MemberRequest { cluster_id: self.cluster_id().0, member_id };
             async move { MembersClient::new(channel).remove(request).await }
         }))
@@ -568,8 +603,8 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns an error if no member responds or the leader rejects the request.
-    pub fn transfer_leader(&self, member_id: u64) -> Asking<'_, internal::MemberDone> {
-        Box::pin(self.ask(move |channel| {
+    pub fn transfer_leader(&self, member_id: u64) -> RpcFuture<'_, internal::MemberDone> {
+        Box::pin(self.call_with_failover(move |channel| {
             let request = internal::MemberRequest { cluster_id: self.cluster_id().0, member_id };
             async move { MembersClient::new(channel).transfer(request).await }
         }))
@@ -580,8 +615,11 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns an error if no member responds or the scheduler rejects the request.
-    pub fn plan_recovery(&self, lost: internal::StoresLost) -> Asking<'_, internal::RecoveryPlan> {
-        Box::pin(self.ask(move |channel| {
+    pub fn plan_recovery(
+        &self,
+        lost: internal::StoresLost,
+    ) -> RpcFuture<'_, internal::RecoveryPlan> {
+        Box::pin(self.call_with_failover(move |channel| {
             let lost = lost.clone();
             async move { RegionsRecoveryClient::new(channel).plan(lost).await }
         }))
@@ -595,8 +633,8 @@ impl Scheduler {
     pub fn begin_recovery(
         &self,
         lost: internal::StoresLost,
-    ) -> Asking<'_, internal::RecoveryBegun> {
-        Box::pin(self.ask(move |channel| {
+    ) -> RpcFuture<'_, internal::RecoveryBegun> {
+        Box::pin(self.call_with_failover(move |channel| {
             let lost = lost.clone();
             async move { RegionsRecoveryClient::new(channel).begin(lost).await }
         }))
@@ -609,8 +647,8 @@ impl Scheduler {
     pub fn show_recovery(
         &self,
         request: internal::ShowRecovery,
-    ) -> Asking<'_, internal::RecoveryProgress> {
-        Box::pin(self.ask(move |channel| async move {
+    ) -> RpcFuture<'_, internal::RecoveryProgress> {
+        Box::pin(self.call_with_failover(move |channel| async move {
             RegionsRecoveryClient::new(channel).show(request).await
         }))
     }
@@ -647,9 +685,9 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns an error if no store starts in time, or if the scheduler rejects the request.
-    pub(super) fn wait_for_api_mode(&self, timeout: Duration) -> Asking<'_, Duration> {
+    pub(super) fn wait_for_api_mode(&self, timeout: Duration) -> RpcFuture<'_, Duration> {
         Box::pin(async move {
-            let began = Instant::now();
+            let started = Instant::now();
             let mut cause = None;
             let polling = async {
                 loop {
@@ -666,7 +704,7 @@ impl Scheduler {
                 }
             };
             match tokio::time::timeout(timeout, polling).await {
-                Ok(decided) => decided.map(|()| timeout.saturating_sub(began.elapsed())),
+                Ok(decided) => decided.map(|()| timeout.saturating_sub(started.elapsed())),
                 Err(_) => {
                     let operation = "request".to_owned();
                     Err(Error::Timeout { operation, after: timeout, cause })
@@ -680,15 +718,15 @@ async fn get_members(channel: Channel) -> Result<Response<pdpb::GetMembersRespon
     PdClient::new(channel).get_members(pdpb::GetMembersRequest::default()).await
 }
 
-fn region_route(answer: Result<pdpb::GetRegionResponse>) -> Result<Route> {
-    let answer = match answer {
+fn region_route(response: Result<pdpb::GetRegionResponse>) -> Result<Route> {
+    let response = match response {
         Err(Error::Scheduler { code: Code::RegionNotFound, .. }) => return Ok(Route::NoRegion),
         other => other?,
     };
-    Ok(match answer.region {
+    Ok(match response.region {
         Some(region) if region.id != 0 => Route::Region {
             region: wire::region(region),
-            leader: wire::leader(answer.leader.as_ref()),
+            leader: wire::leader(response.leader.as_ref()),
         },
         _ => Route::NoRegion,
     })
@@ -704,25 +742,25 @@ fn cluster_of(response: &pdpb::GetMembersResponse) -> Result<ClusterId, String> 
 }
 
 /// Awaits an RPC with a timeout. Returns the response, or a short description of the failure.
-async fn within<T>(
+async fn with_timeout<T>(
     timeout: Duration,
-    asked: impl Future<Output = Result<Response<T>, Status>>,
+    rpc: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, String> {
-    match tokio::time::timeout(timeout, asked).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
+    match tokio::time::timeout(timeout, rpc).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(dial::reason(&status)),
         Err(_) => Err(format!("timed out after {timeout:?}")),
     }
 }
 
 /// Returns whether the request should be retried on another member.
-pub(super) fn is_elsewhere(status: &Status) -> bool {
+pub(super) fn should_fail_over(status: &Status) -> bool {
     dial::is_transport(status) || status.code() == GrpcCode::Unavailable
 }
 
 /// Converts a gRPC error status from the scheduler into an [`Error::Scheduler`].
-pub fn refusal(status: &Status) -> Error {
-    let (code, message) = wire::coded(status.message());
+pub fn status_to_error(status: &Status) -> Error {
+    let (code, message) = wire::split_code(status.message());
     let code = code.unwrap_or(match status.code() {
         GrpcCode::Unimplemented => Code::Unsupported,
         GrpcCode::FailedPrecondition => Code::ClusterMismatch,
@@ -735,13 +773,19 @@ pub fn refusal(status: &Status) -> Error {
     }
 }
 
+/// The former name of [`status_to_error`].
+#[deprecated(note = "renamed to `status_to_error`")]
+pub fn refusal(status: &Status) -> Error {
+    status_to_error(status)
+}
+
 /// Checks a PD response header for an error.
 ///
 /// # Errors
 /// Returns [`Error::Scheduler`] if the header contains an error.
 pub fn check(header: Option<&pdpb::ResponseHeader>) -> Result<()> {
     let Some(error) = header.and_then(|header| header.error.as_ref()) else { return Ok(()) };
-    let (code, message) = wire::coded(&error.message);
+    let (code, message) = wire::split_code(&error.message);
     let code = match error.r#type() {
         pdpb::ErrorType::Ok => return Ok(()),
         pdpb::ErrorType::NotBootstrapped => Code::NotBootstrapped,
@@ -765,9 +809,10 @@ mod tests {
     }
 
     #[test]
-    fn members_are_asked_best_first_and_each_once() {
-        let mut members = Members { given: vec!["a:1".into(), "b:1".into()], ..Members::default() };
-        members.learn(&pdpb::GetMembersResponse {
+    fn members_are_ordered_by_preference_without_duplicates() {
+        let mut members =
+            Members { configured: vec!["a:1".into(), "b:1".into()], ..Members::default() };
+        members.update(&pdpb::GetMembersResponse {
             members: vec![
                 member(&["http://a:1"]),
                 member(&["http://b:1", "http://b.local:1"]),
@@ -779,34 +824,37 @@ mod tests {
         assert_eq!(members.in_order(), ["c:1", "a:1", "b:1", "b.local:1"]);
         members.preferred = Some("b:1".into());
         assert_eq!(members.in_order(), ["b:1", "c:1", "a:1", "b.local:1"]);
-        members.silent.insert("b:1".into());
+        members.unresponsive.insert("b:1".into());
         assert_eq!(members.in_order(), ["c:1", "a:1", "b.local:1", "b:1"]);
-        members.silent.clear();
+        members.unresponsive.clear();
         // An empty member list does not clear the known addresses.
-        members.learn(&pdpb::GetMembersResponse::default());
+        members.update(&pdpb::GetMembersResponse::default());
         assert_eq!(members.in_order(), ["b:1", "a:1", "b.local:1", "c:1"]);
     }
 
     #[test]
-    fn members_are_asked_for_their_list_when_another_one_answers_and_now_and_then() {
+    fn member_list_refreshes_after_failover_and_periodically() {
         let (mut members, begin) = (Members::default(), Instant::now());
-        assert_eq!(members.answered("a:1", begin), Some(Duration::MAX));
-        assert_eq!(members.answered("a:1", begin), None);
-        assert_eq!(members.answered("b:1", begin), Some(Duration::MAX));
-        assert_eq!(members.answered("b:1", begin + MEMBERS_FRESH / 2), None);
-        assert_eq!(members.answered("b:1", begin + MEMBERS_FRESH), Some(LOOK_MAX));
-        assert_eq!(members.answered("b:1", begin + MEMBERS_FRESH), None);
+        assert_eq!(members.record_response("a:1", begin), Some(Duration::MAX));
+        assert_eq!(members.record_response("a:1", begin), None);
+        assert_eq!(members.record_response("b:1", begin), Some(Duration::MAX));
+        assert_eq!(members.record_response("b:1", begin + MEMBERS_REFRESH_INTERVAL / 2), None);
+        assert_eq!(
+            members.record_response("b:1", begin + MEMBERS_REFRESH_INTERVAL),
+            Some(LEADER_PROBE_TIMEOUT)
+        );
+        assert_eq!(members.record_response("b:1", begin + MEMBERS_REFRESH_INTERVAL), None);
     }
 
     #[test]
-    fn refusals_find_their_row_of_the_catalogue() {
+    fn scheduler_errors_map_to_error_codes() {
         assert_eq!(
-            refusal(&Status::failed_precondition("mismatch cluster id")).code(),
+            status_to_error(&Status::failed_precondition("mismatch cluster id")).code(),
             Code::ClusterMismatch
         );
-        assert_eq!(refusal(&Status::unimplemented("")).code(), Code::Unsupported);
+        assert_eq!(status_to_error(&Status::unimplemented("")).code(), Code::Unsupported);
         assert_eq!(
-            refusal(&Status::unknown("internal failure")).to_string(),
+            status_to_error(&Status::unknown("internal failure")).to_string(),
             "scheduler error: internal failure"
         );
         let header = |kind: pdpb::ErrorType| pdpb::ResponseHeader {
@@ -822,7 +870,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_there_is_said_for_each_address() {
+    async fn unreachable_error_lists_every_endpoint() {
         // Port 1 is privileged, so nothing should be listening on it.
         for (endpoints, text) in [
             (
@@ -832,7 +880,7 @@ mod tests {
             (&[], "no endpoints given"),
         ] {
             let scheduler = Scheduler::new(endpoints, Duration::from_secs(3)).unwrap();
-            let error = scheduler.meet().await.unwrap_err();
+            let error = scheduler.ensure_cluster_id().await.unwrap_err();
             assert_eq!(error.to_string(), format!("scheduler unavailable: {text}"));
         }
     }

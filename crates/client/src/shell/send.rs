@@ -8,7 +8,7 @@ use types::{Bytes, Code, KeyRange, RegionError, RequestContext};
 
 use super::{commands::Connection, dial, send_txn, wire};
 use crate::{
-    Answer, Checksum, Direction, KeyLayout, Request, TimeToLive,
+    Checksum, Direction, KeyLayout, Request, Response, TimeToLive,
     request::{Failure, Reply, StoreError, Target},
 };
 
@@ -24,16 +24,16 @@ pub(super) async fn to_store(
     ttls: Option<&Ttls>,
 ) -> Result<Reply, Failure> {
     let context = Some(wire::context(&target.context, layout));
-    let answered = exchange(&connection, context, request, &target.context, ttls).await;
-    answered.or_else(|status| judge(&status).map(Err))
+    let result = exchange(&connection, context, request, &target.context, ttls).await;
+    result.or_else(|status| classify_status(&status).map(Err))
 }
 
 /// Classifies a gRPC error status as an error from the store or as a transport failure.
-pub(super) fn judge(status: &Status) -> Result<StoreError, Failure> {
+pub(super) fn classify_status(status: &Status) -> Result<StoreError, Failure> {
     if dial::is_transport(status) {
         return Err(dial::failure(status));
     }
-    let (code, message) = wire::coded(status.message());
+    let (code, message) = wire::split_code(status.message());
     match (status.code(), code) {
         // The server reports an undetermined outcome with status `Unavailable`, because TiKV
         // clients recognise no other signal for it on a unary RPC.
@@ -66,7 +66,7 @@ fn check(
     match region_error {
         Some(region_error) => Err(wire::region_error(*region_error, context)),
         None if error.is_empty() => Ok(()),
-        None => Err(wire::refused(error)),
+        None => Err(wire::rejection(error)),
     }
 }
 
@@ -74,31 +74,37 @@ async fn exchange(
     store: &Connection,
     context: Option<pb::Context>,
     request: Request,
-    at: &RequestContext,
+    request_context: &RequestContext,
     ttls: Option<&Ttls>,
 ) -> Result<Reply, Status> {
     Ok(match request {
         Request::Txn(command) => {
-            return send_txn::exchange(store, context.unwrap_or_default(), command, at).await;
+            return send_txn::exchange(
+                store,
+                context.unwrap_or_default(),
+                command,
+                request_context,
+            )
+            .await;
         }
         Request::Get { cf, key } => {
             let request = pb::RawGetRequest { context, key, cf: cf.name().to_owned() };
-            let answer = store.send(request).await?;
-            check(answer.region_error, &answer.error, at)
-                .map(|()| Answer::Value((!answer.not_found).then_some(answer.value)))
+            let response = store.send(request).await?;
+            check(response.region_error, &response.error, request_context)
+                .map(|()| Response::Value((!response.not_found).then_some(response.value)))
         }
         Request::BatchGet { cf, keys } => {
             let request = pb::RawBatchGetRequest { context, keys, cf: cf.name().to_owned() };
-            let answer = store.send(request).await?;
-            check(answer.region_error, "", at)
-                .and_then(|()| wire::pairs(answer.pairs))
-                .map(Answer::Pairs)
+            let response = store.send(request).await?;
+            check(response.region_error, "", request_context)
+                .and_then(|()| wire::pairs(response.pairs))
+                .map(Response::Pairs)
         }
         Request::Put { cf, key, value, ttl_secs: ttl } => {
             let cf = cf.name().to_owned();
             let request = pb::RawPutRequest { context, key, value, cf, ttl, for_cas: false };
-            let answer = store.send(request).await?;
-            check(answer.region_error, &answer.error, at).map(|()| Answer::Done)
+            let response = store.send(request).await?;
+            check(response.region_error, &response.error, request_context).map(|()| Response::Done)
         }
         Request::BatchPut { cf, pairs, ttl_secs } => {
             let ttls = match ttls {
@@ -114,14 +120,14 @@ async fn exchange(
                 ttls,
                 ..pb::RawBatchPutRequest::default()
             };
-            let answer = store.send(request).await?;
-            check(answer.region_error, &answer.error, at).map(|()| Answer::Done)
+            let response = store.send(request).await?;
+            check(response.region_error, &response.error, request_context).map(|()| Response::Done)
         }
         Request::Delete { cf, key } => {
             let request =
                 pb::RawDeleteRequest { context, key, cf: cf.name().to_owned(), for_cas: false };
-            let answer = store.send(request).await?;
-            check(answer.region_error, &answer.error, at).map(|()| Answer::Done)
+            let response = store.send(request).await?;
+            check(response.region_error, &response.error, request_context).map(|()| Response::Done)
         }
         Request::BatchDelete { cf, keys } => {
             let request = pb::RawBatchDeleteRequest {
@@ -130,14 +136,14 @@ async fn exchange(
                 cf: cf.name().to_owned(),
                 for_cas: false,
             };
-            let answer = store.send(request).await?;
-            check(answer.region_error, &answer.error, at).map(|()| Answer::Done)
+            let response = store.send(request).await?;
+            check(response.region_error, &response.error, request_context).map(|()| Response::Done)
         }
         Request::DeleteRange { cf, range: KeyRange { start, end } } => {
             let cf = cf.name().to_owned();
             let request = pb::RawDeleteRangeRequest { context, start_key: start, end_key: end, cf };
-            let answer = store.send(request).await?;
-            check(answer.region_error, &answer.error, at).map(|()| Answer::Done)
+            let response = store.send(request).await?;
+            check(response.region_error, &response.error, request_context).map(|()| Response::Done)
         }
         Request::Scan { cf, range, limit, keys_only, direction } => {
             // In a reverse scan, `start_key` is the upper bound.
@@ -154,10 +160,10 @@ async fn exchange(
                 cf: cf.name().to_owned(),
                 reverse,
             };
-            let answer = store.send(request).await?;
-            check(answer.region_error, "", at)
-                .and_then(|()| wire::pairs(answer.kvs))
-                .map(Answer::Pairs)
+            let response = store.send(request).await?;
+            check(response.region_error, "", request_context)
+                .and_then(|()| wire::pairs(response.kvs))
+                .map(Response::Pairs)
         }
         Request::CompareAndSwap { cf, key, expected, new, ttl_secs: ttl } => {
             let request = pb::RawCasRequest {
@@ -170,18 +176,20 @@ async fn exchange(
                 cf: cf.name().to_owned(),
                 ttl,
             };
-            let answer = store.unary().raw_compare_and_swap(request).await?.into_inner();
-            check(answer.region_error, &answer.error, at).map(|()| Answer::Swapped {
-                swapped: answer.succeed,
-                previous: (!answer.previous_not_exist).then_some(answer.previous_value),
+            let response = store.unary().raw_compare_and_swap(request).await?.into_inner();
+            check(response.region_error, &response.error, request_context).map(|()| {
+                Response::Swapped {
+                    swapped: response.succeed,
+                    previous: (!response.previous_not_exist).then_some(response.previous_value),
+                }
             })
         }
         Request::Ttl { cf, key } => {
             let request = pb::RawGetKeyTtlRequest { context, key, cf: cf.name().to_owned() };
-            let answer = store.unary().raw_get_key_ttl(request).await?.into_inner();
-            check(answer.region_error, &answer.error, at).map(|()| {
-                Answer::Ttl(match answer.ttl {
-                    _ if answer.not_found => TimeToLive::NotFound,
+            let response = store.unary().raw_get_key_ttl(request).await?.into_inner();
+            check(response.region_error, &response.error, request_context).map(|()| {
+                Response::Ttl(match response.ttl {
+                    _ if response.not_found => TimeToLive::NotFound,
                     0 => TimeToLive::Forever,
                     seconds => TimeToLive::Seconds(seconds),
                 })
@@ -191,12 +199,12 @@ async fn exchange(
             let ranges = vec![pb::KeyRange { start_key: start, end_key: end }];
             let request =
                 pb::RawChecksumRequest { context, ranges, ..pb::RawChecksumRequest::default() };
-            let answer = store.unary().raw_checksum(request).await?.into_inner();
-            check(answer.region_error, &answer.error, at).map(|()| {
-                Answer::Checksum(Checksum {
-                    crc64_xor: answer.checksum,
-                    pairs: answer.total_kvs,
-                    bytes: answer.total_bytes,
+            let response = store.unary().raw_checksum(request).await?.into_inner();
+            check(response.region_error, &response.error, request_context).map(|()| {
+                Response::Checksum(Checksum {
+                    crc64_xor: response.checksum,
+                    pairs: response.total_kvs,
+                    bytes: response.total_bytes,
                 })
             })
         }
@@ -208,14 +216,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses_are_judged_by_whether_the_request_may_have_gone_through() {
+    fn statuses_are_classified_by_possible_execution() {
         assert_eq!(
-            judge(&Status::unimplemented("")),
+            classify_status(&Status::unimplemented("")),
             Ok(StoreError::Refused { code: Code::Unsupported, message: String::new() })
         );
         let undetermined = Status::unavailable("the store stopped [TK5009]; try: read the key");
         assert_eq!(
-            judge(&undetermined),
+            classify_status(&undetermined),
             Ok(StoreError::Region(RegionError::Undetermined {
                 reason: "the store stopped".to_owned()
             }))
@@ -226,10 +234,10 @@ mod tests {
             Status::internal("?"),
             Status::cancelled("?"),
         ] {
-            assert!(matches!(judge(&status), Err(Failure::NoAnswer(_))), "{status:?}");
+            assert!(matches!(classify_status(&status), Err(Failure::NoAnswer(_))), "{status:?}");
         }
         assert!(matches!(
-            judge(&Status::out_of_range("too large")),
+            classify_status(&Status::out_of_range("too large")),
             Ok(StoreError::Refused { .. })
         ));
     }

@@ -7,11 +7,11 @@ use types::{Bytes, Code, RequestContext, TimeStamp};
 
 use super::{commands::Connection, wire};
 use crate::{
-    Answer, Direction, Pair,
+    Direction, Pair, Response,
     request::{Reply as StoreReply, StoreError},
     txn::command::{
-        Action, Answered, CheckStatus, Command, CommitMode, KeyError, Lock, LockKeys, Op, Prewrite,
-        ReadAt, Reply,
+        Action, CheckStatus, Command, CommitMode, KeyError, Lock, LockKeys, Op, Prewrite, ReadAt,
+        Reply, TxnResponse,
     },
 };
 
@@ -22,7 +22,7 @@ pub(super) async fn exchange(
     command: Command,
     at: &RequestContext,
 ) -> Result<StoreReply, Status> {
-    let answered = match command {
+    let txn_response = match command {
         Command::Get { key, at: ReadAt { version, resolved } } => {
             context.resolved_locks = resolved.into_iter().map(|ts| ts.0).collect();
             let context = Some(context);
@@ -32,10 +32,10 @@ pub(super) async fn exchange(
                 version: version.0,
                 ..pb::GetRequest::default()
             };
-            let answer = store.send(request).await?;
-            refused(answer.region_error, answer.error, at).map(|errors| {
-                let pair = (!answer.not_found).then(|| Pair { key, value: answer.value });
-                whole(errors, Reply::Pairs(pair.into_iter().collect()))
+            let response = store.send(request).await?;
+            response_errors(response.region_error, response.error, at).map(|errors| {
+                let pair = (!response.not_found).then(|| Pair { key, value: response.value });
+                all_or_nothing(errors, Reply::Pairs(pair.into_iter().collect()))
             })
         }
         Command::BatchGet { keys, at: ReadAt { version, resolved } } => {
@@ -47,11 +47,13 @@ pub(super) async fn exchange(
                 version: version.0,
                 ..pb::BatchGetRequest::default()
             };
-            let answer = store.send(request).await?;
-            refused(answer.region_error, answer.error, at).and_then(|errors| match errors[..] {
-                [] => pairs(answer.pairs),
-                // The pairs only repeat the response-level error.
-                _ => Ok(Answered::refused(errors)),
+            let response = store.send(request).await?;
+            response_errors(response.region_error, response.error, at).and_then(|errors| {
+                match errors[..] {
+                    [] => pairs(response.pairs),
+                    // The pairs only repeat the response-level error.
+                    _ => Ok(TxnResponse::rejected(errors)),
+                }
             })
         }
         Command::Scan { range, limit, keys_only, direction, at: ReadAt { version, resolved } } => {
@@ -71,20 +73,22 @@ pub(super) async fn exchange(
                 reverse,
                 ..pb::ScanRequest::default()
             };
-            let answer = store.send(request).await?;
-            refused(answer.region_error, answer.error, at).and_then(|errors| match errors[..] {
-                [] => pairs_before_lock(answer.pairs),
-                _ => Ok(Answered::refused(errors)),
+            let response = store.send(request).await?;
+            response_errors(response.region_error, response.error, at).and_then(|errors| {
+                match errors[..] {
+                    [] => pairs_before_lock(response.pairs),
+                    _ => Ok(TxnResponse::rejected(errors)),
+                }
             })
         }
         Command::Prewrite(prewrite) => {
-            let answer = store.send(prewrite_to_proto(prewrite, context)).await?;
-            region(answer.region_error, at).and_then(|()| {
+            let response = store.send(prewrite_to_proto(prewrite, context)).await?;
+            check_region_error(response.region_error, at).and_then(|()| {
                 let reply = Reply::Prewritten {
-                    min_commit_ts: TimeStamp(answer.min_commit_ts),
-                    one_phase_ts: TimeStamp(answer.one_pc_commit_ts),
+                    min_commit_ts: TimeStamp(response.min_commit_ts),
+                    one_phase_ts: TimeStamp(response.one_pc_commit_ts),
                 };
-                Ok(whole(key_errors(answer.errors)?, reply))
+                Ok(all_or_nothing(key_errors(response.errors)?, reply))
             })
         }
         Command::Commit { keys, start_ts, commit_ts, .. } => {
@@ -95,9 +99,10 @@ pub(super) async fn exchange(
                 commit_version: commit_ts.0,
                 ..pb::CommitRequest::default()
             };
-            let answer = store.send(request).await?;
-            refused(answer.region_error, answer.error, at)
-                .map(|errors| whole(errors, Reply::Committed(TimeStamp(answer.commit_version))))
+            let response = store.send(request).await?;
+            response_errors(response.region_error, response.error, at).map(|errors| {
+                all_or_nothing(errors, Reply::Committed(TimeStamp(response.commit_version)))
+            })
         }
         Command::Rollback { keys, start_ts } => {
             let request = pb::BatchRollbackRequest {
@@ -106,29 +111,30 @@ pub(super) async fn exchange(
                 keys,
                 ..pb::BatchRollbackRequest::default()
             };
-            let answer = store.send(request).await?;
-            refused(answer.region_error, answer.error, at).map(|errors| whole(errors, Reply::Done))
+            let response = store.send(request).await?;
+            response_errors(response.region_error, response.error, at)
+                .map(|errors| all_or_nothing(errors, Reply::Done))
         }
         Command::Lock(lock) => {
             let (keys, wants_values) = (lock.keys.clone(), lock.wants_values);
             let request = lock_to_proto(lock, context);
-            let answer = store.send(request).await?;
-            region(answer.region_error, at).and_then(|()| {
-                let errors = key_errors(answer.errors)?;
+            let response = store.send(request).await?;
+            check_region_error(response.region_error, at).and_then(|()| {
+                let errors = key_errors(response.errors)?;
                 if !errors.is_empty() || !wants_values {
-                    return Ok(whole(errors, Reply::Pairs(Vec::new())));
+                    return Ok(all_or_nothing(errors, Reply::Pairs(Vec::new())));
                 }
-                if answer.values.len() != keys.len() || answer.not_founds.len() != keys.len() {
-                    let found = answer.values.len();
+                if response.values.len() != keys.len() || response.not_founds.len() != keys.len() {
+                    let found = response.values.len();
                     return Err(StoreError::Nonsense(format!(
                         "got {found} values for {} keys",
                         keys.len()
                     )));
                 }
                 let pairs =
-                    keys.into_iter().zip(answer.values).map(|(key, value)| Pair { key, value });
-                let found = pairs.zip(answer.not_founds).filter(|(_, not_found)| !not_found);
-                Ok(Answered::ok(Reply::Pairs(found.map(|(pair, _)| pair).collect())))
+                    keys.into_iter().zip(response.values).map(|(key, value)| Pair { key, value });
+                let found = pairs.zip(response.not_founds).filter(|(_, not_found)| !not_found);
+                Ok(TxnResponse::ok(Reply::Pairs(found.map(|(pair, _)| pair).collect())))
             })
         }
         Command::Unlock { keys, start_ts, for_update_ts } => {
@@ -138,40 +144,40 @@ pub(super) async fn exchange(
                 for_update_ts: for_update_ts.0,
                 keys,
             };
-            let answer = store.send(request).await?;
-            region(answer.region_error, at)
-                .and_then(|()| Ok(whole(key_errors(answer.errors)?, Reply::Done)))
+            let response = store.send(request).await?;
+            check_region_error(response.region_error, at)
+                .and_then(|()| Ok(all_or_nothing(key_errors(response.errors)?, Reply::Done)))
         }
         Command::CheckStatus(check) => {
-            let answer = store.send(check_to_proto(check, context)).await?;
-            let action = match answer.action() {
+            let response = store.send(check_to_proto(check, context)).await?;
+            let action = match response.action() {
                 pb::Action::MinCommitTsPushed => Action::Pushed,
                 pb::Action::TtlExpirePessimisticRollback | pb::Action::LockNotExistDoNothing => {
                     Action::Undecided
                 }
                 _ => Action::None,
             };
-            refused(answer.region_error, answer.error, at).map(|errors| {
+            response_errors(response.region_error, response.error, at).map(|errors| {
                 let reply = Reply::Status {
-                    ttl_ms: answer.lock_ttl,
-                    commit_ts: TimeStamp(answer.commit_version),
+                    ttl_ms: response.lock_ttl,
+                    commit_ts: TimeStamp(response.commit_version),
                     action,
-                    lock: answer.lock_info.map(|info| Box::new(lock(*info))),
+                    lock: response.lock_info.map(|info| Box::new(lock(*info))),
                 };
-                whole(errors, reply)
+                all_or_nothing(errors, reply)
             })
         }
         Command::CheckSecondaries { keys, start_ts } => {
             let context = Some(context);
             let request =
                 pb::CheckSecondaryLocksRequest { context, keys, start_version: start_ts.0 };
-            let answer = store.send(request).await?;
-            refused(answer.region_error, answer.error, at).map(|errors| {
+            let response = store.send(request).await?;
+            response_errors(response.region_error, response.error, at).map(|errors| {
                 let reply = Reply::Secondaries {
-                    locks: answer.locks.into_iter().map(lock).collect(),
-                    commit_ts: TimeStamp(answer.commit_ts),
+                    locks: response.locks.into_iter().map(lock).collect(),
+                    commit_ts: TimeStamp(response.commit_ts),
                 };
-                whole(errors, reply)
+                all_or_nothing(errors, reply)
             })
         }
         Command::Resolve { keys, start_ts, commit_ts } => {
@@ -182,8 +188,9 @@ pub(super) async fn exchange(
                 keys,
                 ..pb::ResolveLockRequest::default()
             };
-            let answer = store.send(request).await?;
-            refused(answer.region_error, answer.error, at).map(|errors| whole(errors, Reply::Done))
+            let response = store.send(request).await?;
+            response_errors(response.region_error, response.error, at)
+                .map(|errors| all_or_nothing(errors, Reply::Done))
         }
         Command::HeartBeat { primary, start_ts, ttl_ms } => {
             let request = pb::TxnHeartBeatRequest {
@@ -193,11 +200,12 @@ pub(super) async fn exchange(
                 advise_lock_ttl: ttl_ms,
                 ..pb::TxnHeartBeatRequest::default()
             };
-            let answer = store.send(request).await?;
-            refused(answer.region_error, answer.error, at).map(|errors| whole(errors, Reply::Done))
+            let response = store.send(request).await?;
+            response_errors(response.region_error, response.error, at)
+                .map(|errors| all_or_nothing(errors, Reply::Done))
         }
     };
-    Ok(answered.map(|answered| Answer::Txn(Box::new(answered))))
+    Ok(txn_response.map(|txn_response| Response::Txn(Box::new(txn_response))))
 }
 
 fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::PrewriteRequest {
@@ -286,11 +294,11 @@ fn check_to_proto(check: CheckStatus, context: pb::Context) -> pb::CheckTxnStatu
 
 /// Builds the response to an all-or-nothing command: `reply` if there are no key errors, and only
 /// the errors otherwise.
-fn whole(errors: Vec<KeyError>, reply: Reply) -> Answered {
-    if errors.is_empty() { Answered::ok(reply) } else { Answered::refused(errors) }
+fn all_or_nothing(errors: Vec<KeyError>, reply: Reply) -> TxnResponse {
+    if errors.is_empty() { TxnResponse::ok(reply) } else { TxnResponse::rejected(errors) }
 }
 
-fn region(
+fn check_region_error(
     error: Option<Box<proto::errorpb::Error>>,
     context: &RequestContext,
 ) -> Result<(), StoreError> {
@@ -298,12 +306,12 @@ fn region(
 }
 
 /// Returns the response-level key error, if any. Fails if there is a region error.
-fn refused(
+fn response_errors(
     region_error: Option<Box<proto::errorpb::Error>>,
     error: Option<Box<pb::KeyError>>,
     context: &RequestContext,
 ) -> Result<Vec<KeyError>, StoreError> {
-    region(region_error, context)?;
+    check_region_error(region_error, context)?;
     key_errors(error.into_iter().map(|error| *error).collect())
 }
 
@@ -337,7 +345,7 @@ fn key_error(error: pb::KeyError) -> Result<KeyError, StoreError> {
         KeyError::NotPrimary
     } else if !error.abort.is_empty() {
         // tinykv servers include an error code when the rejection is unrelated to a key.
-        match wire::coded(&error.abort) {
+        match wire::split_code(&error.abort) {
             (Some(code), message) => return Err(StoreError::Refused { code, message }),
             (None, message) => KeyError::Aborted(message),
         }
@@ -364,7 +372,7 @@ fn lock(info: pb::LockInfo) -> Lock {
 }
 
 /// Separates the pairs of a read response from its per-key errors, such as locks.
-fn pairs(pairs: Vec<pb::KvPair>) -> Result<Answered, StoreError> {
+fn pairs(pairs: Vec<pb::KvPair>) -> Result<TxnResponse, StoreError> {
     let (mut found, mut errors) = (Vec::new(), Vec::new());
     for pair in pairs {
         match pair.error {
@@ -372,18 +380,18 @@ fn pairs(pairs: Vec<pb::KvPair>) -> Result<Answered, StoreError> {
             Some(error) => errors.push(with_key(key_error(*error)?, pair.key)),
         }
     }
-    Ok(Answered { errors, ..Answered::ok(Reply::Pairs(found)) })
+    Ok(TxnResponse { errors, ..TxnResponse::ok(Reply::Pairs(found)) })
 }
 
 /// Returns the pairs before the first lock, along with all locks. The scan resumes at the first
 /// lock.
-fn pairs_before_lock(all: Vec<pb::KvPair>) -> Result<Answered, StoreError> {
+fn pairs_before_lock(all: Vec<pb::KvPair>) -> Result<TxnResponse, StoreError> {
     let before = all.iter().take_while(|pair| pair.error.is_none()).count();
-    let mut answered = pairs(all)?;
-    if let Reply::Pairs(found) = &mut answered.reply {
+    let mut txn_response = pairs(all)?;
+    if let Reply::Pairs(found) = &mut txn_response.reply {
         found.truncate(before);
     }
-    Ok(answered)
+    Ok(txn_response)
 }
 
 /// Fills in a lock's key if it is missing. Some stores set the key only in the enclosing pair.
@@ -411,9 +419,9 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_ends_before_its_first_lock_and_a_batch_leaves_locked_keys_out() {
+    fn scan_stops_at_first_lock_and_batch_get_skips_locks() {
         let all = || vec![pair("a"), locked("b"), pair("c"), locked("d")];
-        let keys = |answered: &Answered| match &answered.reply {
+        let keys = |txn_response: &TxnResponse| match &txn_response.reply {
             Reply::Pairs(pairs) => pairs.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>(),
             other => panic!("{other:?}"),
         };
@@ -424,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_error_of_a_key_is_an_error_of_the_request() {
+    fn key_errors_are_separated_from_request_errors() {
         let abort = |text: &str| pb::KeyError { abort: text.into(), ..pb::KeyError::default() };
         assert_eq!(
             key_error(abort("this cluster holds raw data [TK4101]; try: another")),

@@ -17,8 +17,8 @@ use types::{TimeStamp, limits};
 
 use super::{
     dial,
+    failover::Failover,
     scheduler::{self, Scheduler},
-    search::Search,
 };
 use crate::{Error, Result};
 
@@ -43,13 +43,13 @@ impl TimestampOracle {
             tokio::spawn(serve(Arc::clone(&self.scheduler), queue));
             waiters
         });
-        let gone = || Error::Scheduler {
+        let stopped = || Error::Scheduler {
             code: types::Code::SchedulerUnreachable,
             message: "the TSO client task has stopped".to_owned(),
         };
-        let (waiter, answer) = oneshot::channel();
-        waiters.send(waiter).await.map_err(|_| gone())?;
-        answer.await.map_err(|_| gone())?
+        let (waiter, response) = oneshot::channel();
+        waiters.send(waiter).await.map_err(|_| stopped())?;
+        response.await.map_err(|_| stopped())?
     }
 }
 
@@ -57,7 +57,7 @@ impl TimestampOracle {
 struct Stream {
     address: Arc<str>,
     requests: mpsc::Sender<pdpb::TsoRequest>,
-    answers: Streaming<pdpb::TsoResponse>,
+    responses: Streaming<pdpb::TsoResponse>,
 }
 
 /// Serves waiting callers in batches until the client is dropped.
@@ -65,7 +65,7 @@ async fn serve(scheduler: Arc<Scheduler>, mut queue: mpsc::Receiver<Waiter>) {
     let mut stream = None;
     let mut waiters = Vec::new();
     while queue.recv_many(&mut waiters, limits::CLIENT_TIMESTAMPS_WAITING_MAX).await > 0 {
-        match draw(&scheduler, &mut stream, waiters.len()).await {
+        match fetch(&scheduler, &mut stream, waiters.len()).await {
             Ok(last) => {
                 let first = last.0 + 1 - waiters.len() as u64;
                 for (waiter, timestamp) in waiters.drain(..).zip(first..) {
@@ -84,93 +84,93 @@ async fn serve(scheduler: Arc<Scheduler>, mut queue: mpsc::Receiver<Waiter>) {
 
 /// Fetches `count` timestamps and returns the highest. Uses the open stream if possible, and
 /// otherwise opens one to any member that responds.
-async fn draw(
+async fn fetch(
     scheduler: &Scheduler,
     stream: &mut Option<Stream>,
     count: usize,
 ) -> Result<TimeStamp> {
-    let mut search = Search::new(scheduler);
+    let mut failover = Failover::new(scheduler);
     if let Some(open) = stream {
-        let (address, patience) = (open.address.to_string(), search.patience());
-        match tokio::time::timeout(patience, exchange(scheduler, open, count)).await {
+        let (address, attempt_timeout) = (open.address.to_string(), failover.attempt_timeout());
+        match tokio::time::timeout(attempt_timeout, exchange(scheduler, open, count)).await {
             Ok(Ok(last)) => {
-                scheduler.answered(&address).await;
+                scheduler.record_response(&address).await;
                 return Ok(last);
             }
-            Ok(Err(Refused::Final(error))) => search.rejected(address, error)?,
+            Ok(Err(TsoError::Rejected(error))) => failover.on_rejected(address, error)?,
             // The stream may have broken while it was idle, so reconnect without counting this as a
             // failure.
-            Ok(Err(Refused::Elsewhere(_))) => {}
-            Err(_) => search.fell_silent(address, patience),
+            Ok(Err(TsoError::Unavailable(_))) => {}
+            Err(_) => failover.on_timeout(address, attempt_timeout),
         }
         *stream = None;
     }
     loop {
-        let (address, patience) = search.next().await?;
-        let drawn = tokio::time::timeout(patience, async {
+        let (address, attempt_timeout) = failover.next().await?;
+        let attempt = tokio::time::timeout(attempt_timeout, async {
             let mut new = open(scheduler, &address).await?;
             let last = exchange(scheduler, &mut new, count).await?;
             Ok((new, last))
         });
-        match drawn.await {
+        match attempt.await {
             Ok(Ok((new, last))) => {
-                scheduler.answered(&new.address).await;
+                scheduler.record_response(&new.address).await;
                 *stream = Some(new);
                 return Ok(last);
             }
-            Ok(Err(Refused::Final(error))) => search.rejected(address, error)?,
-            Ok(Err(Refused::Elsewhere(reason))) => search.refused(address, reason),
-            Err(_) => search.fell_silent(address, patience),
+            Ok(Err(TsoError::Rejected(error))) => failover.on_rejected(address, error)?,
+            Ok(Err(TsoError::Unavailable(reason))) => failover.on_unavailable(address, reason),
+            Err(_) => failover.on_timeout(address, attempt_timeout),
         }
     }
 }
 
 /// A failed TSO request to one member.
-enum Refused {
+enum TsoError {
     /// The member is unavailable, so the request should be retried on another one.
-    Elsewhere(String),
+    Unavailable(String),
     /// The request was rejected or the response was invalid.
-    Final(Error),
+    Rejected(Error),
 }
 
-impl From<Status> for Refused {
-    fn from(status: Status) -> Refused {
-        match scheduler::is_elsewhere(&status) {
-            true => Refused::Elsewhere(dial::reason(&status)),
-            false => Refused::Final(scheduler::refusal(&status)),
+impl From<Status> for TsoError {
+    fn from(status: Status) -> TsoError {
+        match scheduler::should_fail_over(&status) {
+            true => TsoError::Unavailable(dial::reason(&status)),
+            false => TsoError::Rejected(scheduler::status_to_error(&status)),
         }
     }
 }
 
-impl From<Error> for Refused {
-    fn from(error: Error) -> Refused {
-        Refused::Final(error)
+impl From<Error> for TsoError {
+    fn from(error: Error) -> TsoError {
+        TsoError::Rejected(error)
     }
 }
 
-async fn open(scheduler: &Scheduler, address: &str) -> Result<Stream, Refused> {
+async fn open(scheduler: &Scheduler, address: &str) -> Result<Stream, TsoError> {
     let channel = scheduler.channel(address)?;
     // At most one request is in flight at a time.
     let (requests, outgoing) = mpsc::channel(1);
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-    let answers = PdClient::new(channel).tso(outgoing).await?.into_inner();
-    Ok(Stream { address: address.into(), requests, answers })
+    let responses = PdClient::new(channel).tso(outgoing).await?.into_inner();
+    Ok(Stream { address: address.into(), requests, responses })
 }
 
 async fn exchange(
     scheduler: &Scheduler,
     stream: &mut Stream,
     count: usize,
-) -> Result<TimeStamp, Refused> {
+) -> Result<TimeStamp, TsoError> {
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     let request =
         pdpb::TsoRequest { header: scheduler.header(), count, ..pdpb::TsoRequest::default() };
-    let ended = || Refused::Elsewhere("the TSO stream was closed".to_owned());
+    let ended = || TsoError::Unavailable("the TSO stream was closed".to_owned());
     stream.requests.send(request).await.map_err(|_| ended())?;
-    let answer = stream.answers.message().await?.ok_or_else(ended)?;
-    scheduler::check(answer.header.as_ref())?;
-    last_of(&answer, count).map_err(|what| {
-        Refused::Final(Error::BadAnswer {
+    let response = stream.responses.message().await?.ok_or_else(ended)?;
+    scheduler::check(response.header.as_ref())?;
+    last_timestamp(&response, count).map_err(|what| {
+        TsoError::Rejected(Error::BadAnswer {
             who: format!("the scheduler at {}", stream.address),
             what,
         })
@@ -178,10 +178,10 @@ async fn exchange(
 }
 
 /// Validates the response to a request for `count` timestamps, and returns the highest timestamp.
-fn last_of(answer: &pdpb::TsoResponse, count: u32) -> Result<TimeStamp, String> {
-    let timestamp = answer.timestamp.ok_or("missing timestamp")?;
-    if answer.count != count {
-        return Err(format!("got {} timestamps, expected {count}", answer.count));
+fn last_timestamp(response: &pdpb::TsoResponse, count: u32) -> Result<TimeStamp, String> {
+    let timestamp = response.timestamp.ok_or("missing timestamp")?;
+    if response.count != count {
+        return Err(format!("got {} timestamps, expected {count}", response.count));
     }
     let (physical, logical) = (timestamp.physical, timestamp.logical);
     let (Ok(physical), Ok(logical)) = (u64::try_from(physical), u64::try_from(logical)) else {
@@ -192,7 +192,9 @@ fn last_of(answer: &pdpb::TsoResponse, count: u32) -> Result<TimeStamp, String> 
         || physical >> 46 != 0
         || logical + 1 < u64::from(count)
     {
-        return Err(format!("timestamp {physical}.{logical} is not a valid end for a batch of {count}"));
+        return Err(format!(
+            "timestamp {physical}.{logical} is not a valid end for a batch of {count}"
+        ));
     }
     Ok(TimeStamp::compose(physical, logical))
 }
@@ -201,23 +203,23 @@ fn last_of(answer: &pdpb::TsoResponse, count: u32) -> Result<TimeStamp, String> 
 mod tests {
     use super::*;
 
-    fn answer(count: u32, physical: i64, logical: i64) -> pdpb::TsoResponse {
+    fn response(count: u32, physical: i64, logical: i64) -> pdpb::TsoResponse {
         let timestamp = Some(pdpb::Timestamp { physical, logical, suffix_bits: 0 });
         pdpb::TsoResponse { header: None, count, timestamp }
     }
 
     #[test]
-    fn the_last_of_a_batch_is_believed_only_if_the_batch_fits_below_it() {
-        assert_eq!(last_of(&answer(3, 1000, 2), 3), Ok(TimeStamp::compose(1000, 2)));
+    fn invalid_tso_responses_are_rejected() {
+        assert_eq!(last_timestamp(&response(3, 1000, 2), 3), Ok(TimeStamp::compose(1000, 2)));
         for wrong in [
-            answer(2, 1000, 2),
-            answer(3, 1000, 1),
-            answer(3, 1000, 1 << 18),
-            answer(3, -1, 2),
-            answer(3, 1 << 46, 2),
+            response(2, 1000, 2),
+            response(3, 1000, 1),
+            response(3, 1000, 1 << 18),
+            response(3, -1, 2),
+            response(3, 1 << 46, 2),
             pdpb::TsoResponse { count: 3, ..Default::default() },
         ] {
-            assert!(last_of(&wrong, 3).is_err(), "{wrong:?}");
+            assert!(last_timestamp(&wrong, 3).is_err(), "{wrong:?}");
         }
     }
 }

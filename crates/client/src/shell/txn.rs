@@ -11,10 +11,10 @@ use types::{Bytes, KeyRange, TimeStamp};
 
 use super::Client;
 use crate::{
-    Answer, CallOptions, Direction, Error, Pair, Request, Result,
+    CallOptions, Direction, Error, Pair, Request, Response, Result,
     txn::{
-        Answered, Command, Commit, CommitMode, Input, Insistent, Lock, Locking, Lookup, Machine,
-        Output, Read, Transaction as Core, lock::Wish, read,
+        Command, Commit, CommitMode, Input, Lock, Locking, Lookup, Machine, Output, Read, Retrying,
+        Transaction as Core, TxnResponse, lock::LockIntent, read,
     },
 };
 
@@ -79,7 +79,12 @@ impl TxnClient {
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable or has too many service safe points.
-    pub async fn hold_versions(&self, service: &str, at: TimeStamp, ttl: Duration) -> Result<bool> {
+    pub async fn set_service_safe_point(
+        &self,
+        service: &str,
+        at: TimeStamp,
+        ttl: Duration,
+    ) -> Result<bool> {
         let scheduler = &self.client.inner.scheduler;
         let smallest = scheduler
             .update_service_gc_safe_point(pdpb::UpdateServiceGcSafePointRequest {
@@ -94,6 +99,12 @@ impl TxnClient {
         // after registering ours.
         let safe_point = scheduler.get_gc_safe_point(pdpb::GetGcSafePointRequest::default());
         Ok(smallest <= at.0 && safe_point.await?.safe_point <= at.0)
+    }
+
+    /// The former name of [`Self::set_service_safe_point`].
+    #[deprecated(note = "renamed to `set_service_safe_point`")]
+    pub async fn hold_versions(&self, service: &str, at: TimeStamp, ttl: Duration) -> Result<bool> {
+        self.set_service_safe_point(service, at, ttl).await
     }
 
     /// Tells the scheduler that the backup taken at `at` has completed. The scheduler exports the
@@ -118,10 +129,16 @@ impl TxnClient {
     /// # Errors
     /// Returns an error if the scheduler is unreachable. The service safe point then remains until
     /// its TTL expires.
-    pub async fn release_versions(&self, service: &str) -> Result<()> {
+    pub async fn remove_service_safe_point(&self, service: &str) -> Result<()> {
         let service_id = Bytes::copy_from_slice(service.as_bytes());
         let request = pdpb::UpdateServiceGcSafePointRequest { service_id, ..Default::default() };
         self.client.inner.scheduler.update_service_gc_safe_point(request).await.map(drop)
+    }
+
+    /// The former name of [`Self::remove_service_safe_point`].
+    #[deprecated(note = "renamed to `remove_service_safe_point`")]
+    pub async fn release_versions(&self, service: &str) -> Result<()> {
+        self.remove_service_safe_point(service).await
     }
 
     async fn begin_with(&self, locking: Locking) -> Result<Transaction> {
@@ -164,8 +181,8 @@ impl TxnClient {
     }
 
     /// Runs a cleanup command, if any, in a background task.
-    fn leave(&self, then: Option<Command>) {
-        let Some(command) = then else { return };
+    fn spawn_cleanup(&self, cleanup: Option<Command>) {
+        let Some(command) = cleanup else { return };
         let (client, options) = (self.client.clone(), self.options);
         let task = tokio::spawn(async move {
             // If the cleanup fails, other clients resolve the locks when they encounter them.
@@ -187,15 +204,15 @@ impl TxnClient {
 
     /// Drives a state machine to completion.
     async fn drive<M: Machine>(&self, machine: M) -> M::Result {
-        let mut machine = Insistent::new(machine, self.options.timeout, self.client.next_seed());
+        let mut machine = Retrying::new(machine, self.options.timeout, self.client.next_seed());
         let mut input = Input::Start;
         loop {
             input = match machine.step(self.now(), input) {
                 Output::Done(result) => return result,
                 Output::Run { command, timeout } => {
                     let options = CallOptions { timeout, ..self.options };
-                    let answer = self.client.run(Request::Txn(command), options).await;
-                    Input::Ran(answer.and_then(answered))
+                    let response = self.client.run(Request::Txn(command), options).await;
+                    Input::Ran(response.and_then(into_txn_response))
                 }
                 Output::Timestamp => Input::Timestamp(self.client.timestamp().await),
                 Output::Wait(duration) => {
@@ -208,9 +225,9 @@ impl TxnClient {
 }
 
 /// Extracts the transactional response. Any other response type would be a bug in `raw::Merge`.
-fn answered(answer: Answer) -> Result<Answered> {
-    match answer {
-        Answer::Txn(answered) => Ok(*answered),
+fn into_txn_response(response: Response) -> Result<TxnResponse> {
+    match response {
+        Response::Txn(txn_response) => Ok(*txn_response),
         other => {
             let what = format!("{other:?}");
             Err(Error::BadAnswer { who: "this client".to_owned(), what })
@@ -338,8 +355,8 @@ impl Transaction {
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Pair>> {
         let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
-        let (mut found, ask) = self.core.batch_get(&keys);
-        if let Some(command) = ask {
+        let (mut found, remaining_read) = self.core.batch_get(&keys);
+        if let Some(command) = remaining_read {
             found.extend(self.txns.read(command).await?);
         }
         Ok(in_order(&keys, found))
@@ -374,7 +391,7 @@ impl Transaction {
         keys_only: bool,
     ) -> Result<Vec<Pair>> {
         let found = self.txns.read(self.core.scan(&range, limit, direction, keys_only)).await?;
-        Ok(self.core.lay_over(found, &range, limit, direction, keys_only))
+        Ok(self.core.merge_scan(found, &range, limit, direction, keys_only))
     }
 
     /// Sets `key` to `value`. A pessimistic transaction locks the key first.
@@ -383,7 +400,7 @@ impl Transaction {
     /// Returns an error if the key cannot be locked. The transaction is then unchanged.
     pub async fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
         let key = key.into();
-        self.lock([key.clone()], Wish::Nothing).await?;
+        self.lock([key.clone()], LockIntent::Nothing).await?;
         self.core.put(key, value.into());
         Ok(())
     }
@@ -400,7 +417,7 @@ impl Transaction {
             match self.core.locked_value(&key) {
                 Some(None) => {}
                 Some(Some(_)) => return Err(Error::KeyExists { key }),
-                None => self.lock([key.clone()], Wish::Absence).await?,
+                None => self.lock([key.clone()], LockIntent::Absence).await?,
             }
         }
         self.core.insert(key, value.into())
@@ -412,7 +429,7 @@ impl Transaction {
     /// Returns an error if the key cannot be locked. The transaction is then unchanged.
     pub async fn delete(&mut self, key: impl Into<Bytes>) -> Result<()> {
         let key = key.into();
-        self.lock([key.clone()], Wish::Nothing).await?;
+        self.lock([key.clone()], LockIntent::Nothing).await?;
         self.core.delete(key);
         Ok(())
     }
@@ -429,8 +446,8 @@ impl Transaction {
     ) -> Result<()> {
         let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
         match self.core.locking() {
-            Locking::Optimistic => self.core.touch(keys),
-            Locking::Pessimistic => self.lock(keys, Wish::Nothing).await?,
+            Locking::Optimistic => self.core.lock_at_commit(keys),
+            Locking::Pessimistic => self.lock(keys, LockIntent::Nothing).await?,
         }
         Ok(())
     }
@@ -445,11 +462,11 @@ impl Transaction {
         let key = key.into();
         if self.core.locking() == Locking::Optimistic {
             let value = self.get(key.clone()).await?;
-            self.core.touch([key]);
+            self.core.lock_at_commit([key]);
             return Ok(value);
         }
         if self.core.locked_value(&key).is_none() {
-            self.lock([key.clone()], Wish::Values).await?;
+            self.lock([key.clone()], LockIntent::Values).await?;
         }
         Ok(self.core.locked_value(&key).flatten())
     }
@@ -466,25 +483,29 @@ impl Transaction {
         let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
         if self.core.locking() == Locking::Optimistic {
             let found = self.batch_get(keys.iter().cloned()).await?;
-            self.core.touch(keys);
+            self.core.lock_at_commit(keys);
             return Ok(found);
         }
-        self.lock(keys.iter().cloned(), Wish::Values).await?;
+        self.lock(keys.iter().cloned(), LockIntent::Values).await?;
         let pair =
             |key: &Bytes| Some(Pair::new(key.clone(), self.core.locked_value(key).flatten()?));
         Ok(keys.iter().filter_map(pair).collect())
     }
 
-    async fn lock(&mut self, keys: impl IntoIterator<Item = Bytes>, wish: Wish) -> Result<()> {
+    async fn lock(
+        &mut self,
+        keys: impl IntoIterator<Item = Bytes>,
+        intent: LockIntent,
+    ) -> Result<()> {
         if self.core.locking() == Locking::Optimistic {
             return Ok(());
         }
-        let Some(plan) = self.core.lock_plan(keys, wish) else {
+        let Some(plan) = self.core.lock_plan(keys, intent) else {
             return Ok(());
         };
         let (timeout, seed) = (self.txns.options.timeout, self.txns.client.next_seed());
         let finished = self.txns.drive(Lock::new(plan.clone(), timeout, seed)).await;
-        self.txns.leave(finished.then);
+        self.txns.spawn_cleanup(finished.then);
         self.core.on_locked(plan, finished.result?);
         if let (None, Some(machine)) = (&self.heart_beat, self.core.heart_beat()) {
             let txns = self.txns.clone();
@@ -509,13 +530,13 @@ impl Transaction {
         let (timeout, seed) = (self.txns.options.timeout, self.txns.client.next_seed());
         let finished = self.txns.drive(Commit::new(self.core.commit_plan(), timeout, seed)).await;
         self.stop_heart_beat();
-        self.txns.leave(finished.then);
+        self.txns.spawn_cleanup(finished.then);
         finished.result
     }
 
     /// Rolls back the transaction. Its locks are released in the background.
     pub fn rollback(mut self) {
         self.stop_heart_beat();
-        self.txns.leave(self.core.rollback());
+        self.txns.spawn_cleanup(self.core.rollback());
     }
 }

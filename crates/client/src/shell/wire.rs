@@ -12,7 +12,7 @@ use types::{
     RegionError, RegionId, RequestContext, StoreId, TimeStamp,
 };
 
-pub(super) use crate::error::coded;
+pub(super) use crate::error::split_code;
 use crate::{KeyLayout, Pair, request::StoreError};
 
 /// Builds the protobuf context for a store request.
@@ -109,17 +109,17 @@ pub(super) fn pairs(pairs: Vec<kvrpcpb::KvPair>) -> Result<Vec<Pair>, StoreError
         .into_iter()
         .map(|pair| match pair.error {
             None => Ok(Pair { key: pair.key, value: pair.value }),
-            Some(error) if !error.abort.is_empty() => Err(refused(&error.abort)),
+            Some(error) if !error.abort.is_empty() => Err(rejection(&error.abort)),
             Some(error) if !error.retryable.is_empty() => Err(StoreError::NotNow(error.retryable)),
-            Some(error) => Err(refused(&format!("{error:?}"))),
+            Some(error) => Err(rejection(&format!("{error:?}"))),
         })
         .collect()
 }
 
 /// Converts a store's error string into a rejection. tinykv servers use the format
 /// `message [CODE]; try: remedy`. Strings without a code become `InvalidRequest`.
-pub(super) fn refused(text: &str) -> StoreError {
-    let (code, message) = coded(text);
+pub(super) fn rejection(text: &str) -> StoreError {
+    let (code, message) = split_code(text);
     StoreError::Refused { code: code.unwrap_or(Code::InvalidRequest), message }
 }
 
@@ -158,10 +158,10 @@ pub(super) fn region_error(error: errorpb::Error, context: &RequestContext) -> S
     } else if let Some(large) = error.raft_entry_too_large {
         RegionError::RaftEntryTooLarge { region, size: large.entry_size }
     } else if let Some(undetermined) = error.undetermined_result {
-        RegionError::Undetermined { reason: coded(&undetermined.message).1 }
+        RegionError::Undetermined { reason: split_code(&undetermined.message).1 }
     } else if error.stale_command.is_some() {
         // The leader changed while the command was in flight, so it may still have been committed.
-        RegionError::Undetermined { reason: coded(&error.message).1 }
+        RegionError::Undetermined { reason: split_code(&error.message).1 }
     } else if let Some(full) = error.disk_full {
         return StoreError::Refused {
             code: Code::DiskFull,
@@ -216,31 +216,31 @@ pub fn key_mode_to_proto(mode: Option<KeyMode>) -> internal::KeyMode {
 mod tests {
     use super::*;
 
-    fn of(error: errorpb::Error) -> StoreError {
+    fn convert(error: errorpb::Error) -> StoreError {
         region_error(error, &RequestContext { region_id: RegionId(7), ..RequestContext::default() })
     }
 
     #[test]
-    fn codes_are_read_from_the_text_of_our_servers() {
+    fn error_codes_are_parsed_from_messages() {
         let text = "this cluster holds raw data [TK4101]; try: use the other API";
         assert_eq!(
-            coded(text),
+            split_code(text),
             (Some(Code::KeyModeConflict), "this cluster holds raw data".to_owned())
         );
-        assert_eq!(coded("TTL not enabled"), (None, "TTL not enabled".to_owned()));
-        assert_eq!(coded("odd [TK"), (None, "odd [TK".to_owned()));
-        assert_eq!(coded("odd [TK0000] text").0, None);
+        assert_eq!(split_code("TTL not enabled"), (None, "TTL not enabled".to_owned()));
+        assert_eq!(split_code("odd [TK"), (None, "odd [TK".to_owned()));
+        assert_eq!(split_code("odd [TK0000] text").0, None);
         assert_eq!(
-            refused("no such thing"),
+            rejection("no such thing"),
             StoreError::Refused { code: Code::InvalidRequest, message: "no such thing".to_owned() }
         );
     }
 
     #[test]
-    fn region_errors_keep_what_calls_need() {
+    fn region_errors_preserve_retry_details() {
         let peer = metapb::Peer { id: 12, store_id: 2, ..metapb::Peer::default() };
         let not_leader = |leader| errorpb::NotLeader { region_id: 7, leader };
-        let leader_of = |leader| match of(errorpb::Error {
+        let leader_of = |leader| match convert(errorpb::Error {
             not_leader: Some(not_leader(leader)),
             ..Default::default()
         }) {
@@ -251,12 +251,16 @@ mod tests {
         };
         assert_eq!(leader_of(Some(peer)), Some(12));
         assert_eq!(leader_of(None), None);
-        assert_eq!(leader_of(Some(metapb::Peer::default())), None, "an empty peer must not count as a leader");
+        assert_eq!(
+            leader_of(Some(metapb::Peer::default())),
+            None,
+            "an empty peer must not count as a leader"
+        );
 
         let busy =
             errorpb::ServerIsBusy { reason: "full".into(), backoff_ms: 20, ..Default::default() };
         assert_eq!(
-            of(errorpb::Error { server_is_busy: Some(busy), ..Default::default() }),
+            convert(errorpb::Error { server_is_busy: Some(busy), ..Default::default() }),
             StoreError::Region(RegionError::ServerIsBusy {
                 reason: "full".into(),
                 retry_after: Duration::from_millis(20)
@@ -264,30 +268,30 @@ mod tests {
         );
         let mismatch = errorpb::MismatchPeerId { request_peer_id: 1, store_peer_id: 2 };
         assert_eq!(
-            of(errorpb::Error { mismatch_peer_id: Some(mismatch), ..Default::default() }),
+            convert(errorpb::Error { mismatch_peer_id: Some(mismatch), ..Default::default() }),
             StoreError::Region(RegionError::RegionNotFound { region: RegionId(7) })
         );
     }
 
     #[test]
-    fn unknown_region_errors_mean_not_now() {
+    fn unknown_region_errors_are_transient() {
         let merging = errorpb::Error { message: "merging".into(), ..Default::default() };
-        assert_eq!(of(merging), StoreError::NotNow("merging".into()));
+        assert_eq!(convert(merging), StoreError::NotNow("merging".into()));
         let stale = errorpb::Error {
             message: "it stopped [TK5009]".into(),
             stale_command: Some(errorpb::StaleCommand {}),
             ..Default::default()
         };
         let unknown = RegionError::Undetermined { reason: "it stopped".into() };
-        assert_eq!(of(stale), StoreError::Region(unknown));
-        assert!(matches!(of(errorpb::Error::default()), StoreError::NotNow(_)));
+        assert_eq!(convert(stale), StoreError::Region(unknown));
+        assert!(matches!(convert(errorpb::Error::default()), StoreError::NotNow(_)));
         let full =
             errorpb::Error { disk_full: Some(errorpb::DiskFull::default()), ..Default::default() };
-        assert!(matches!(of(full), StoreError::Refused { code: Code::DiskFull, .. }));
+        assert!(matches!(convert(full), StoreError::Refused { code: Code::DiskFull, .. }));
     }
 
     #[test]
-    fn a_pair_that_is_an_error_is_the_error_of_the_request() {
+    fn error_in_pair_fails_whole_request() {
         let error = kvrpcpb::KeyError {
             abort: "too much [TK4108]; try: less".into(),
             ..Default::default()

@@ -247,12 +247,18 @@ impl Command {
 
     /// Returns whether this is a cleanup command that runs after the transaction has ended. No
     /// caller waits for it. If it is lost, other clients resolve the locks instead.
-    pub fn is_left_behind(&self) -> bool {
+    pub fn is_cleanup(&self) -> bool {
         match self {
             Command::Commit { decides, .. } => !decides,
             Command::Rollback { .. } | Command::Unlock { .. } => true,
             _ => false,
         }
+    }
+
+    /// The former name of [`Self::is_cleanup`].
+    #[deprecated(note = "renamed to `is_cleanup`")]
+    pub fn is_left_behind(&self) -> bool {
+        self.is_cleanup()
     }
 
     /// Returns the command name used in error messages.
@@ -399,7 +405,7 @@ pub enum Reply {
 
 /// The response to a [`Command`], either from one store or merged across regions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answered {
+pub struct TxnResponse {
     /// The result of the part that succeeded.
     pub reply: Reply,
     /// The key errors of the part that failed.
@@ -408,14 +414,24 @@ pub struct Answered {
     pub left: Option<Box<Command>>,
 }
 
-impl Answered {
+/// The former name of [`TxnResponse`].
+#[deprecated(note = "renamed to `TxnResponse`")]
+pub type Answered = TxnResponse;
+
+impl TxnResponse {
     /// Creates a successful response.
-    pub fn ok(reply: Reply) -> Answered {
-        Answered { reply, errors: Vec::new(), left: None }
+    pub fn ok(reply: Reply) -> TxnResponse {
+        TxnResponse { reply, errors: Vec::new(), left: None }
     }
 
     /// Creates a response for a command that was rejected with key errors.
-    pub fn refused(errors: Vec<KeyError>) -> Answered {
-        Answered { reply: Reply::Refused, errors, left: None }
+    pub fn rejected(errors: Vec<KeyError>) -> TxnResponse {
+        TxnResponse { reply: Reply::Refused, errors, left: None }
+    }
+
+    /// The former name of [`Self::rejected`].
+    #[deprecated(note = "renamed to `rejected`")]
+    pub fn refused(errors: Vec<KeyError>) -> TxnResponse {
+        Self::rejected(errors)
     }
 }

@@ -22,13 +22,13 @@ use types::{Bytes, Code, TimeStamp, key, marks::mutant};
 
 use super::{
     command::{
-        Answered, Command, CommitMode, KeyError, Lock, Mutation, Op, Prewrite, ReadAt, Reply,
+        Command, CommitMode, KeyError, Lock, Mutation, Op, Prewrite, ReadAt, Reply, TxnResponse,
     },
-    machine::{Input, Machine, Output, Patience, error_of, surprise},
+    machine::{Input, Machine, Output, RetryBudget, to_client_error, unexpected_reply},
     plan, read,
-    resolve::{Resolver, Step, Told},
+    resolve::{Resolver, ResolverInput, Step},
 };
-use crate::{Error, Result, backoff::Obstacle, error::Kind};
+use crate::{Error, Result, backoff::BackoffReason, error::Kind};
 
 /// The mutations and parameters of a commit.
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ pub struct Finished {
 #[derive(Debug)]
 enum State {
     /// Fetching a timestamp as the lower bound for the commit timestamp.
-    Floor,
+    FetchingMinCommitTs,
     /// Prewriting the keys.
     Prewriting,
     /// Resolving locks that blocked the prewrite.
@@ -72,14 +72,14 @@ enum State {
     /// Backing off, because the prewrite is blocked by unexpired locks.
     Waiting,
     /// Fetching the commit timestamp.
-    Drawing,
+    FetchingCommitTs,
     /// Committing the primary key.
     Committing(TimeStamp),
     /// Checking the transaction's status after an error that left the outcome unknown.
-    Settling(Resolver, Error),
+    CheckingStatus(Resolver, Error),
     /// The status is "rolled back". Reading the primary key, ignoring other transactions' locks, to
     /// verify that GC cannot have removed a commit record.
-    Remembering(Error, ReadAt),
+    CheckingSafePoint(Error, ReadAt),
 }
 
 /// The state machine for one commit.
@@ -95,7 +95,7 @@ pub struct Commit {
     /// primary's commit, or an async commit or 1PC prewrite.
     may_be_decided: bool,
     state: State,
-    patience: Patience,
+    budget: RetryBudget,
     seed: u64,
 }
 
@@ -128,11 +128,11 @@ impl Commit {
             secondaries,
             is_retry: false,
         };
-        let patience = Patience::new("commit", timeout, seed);
-        let state = State::Floor;
+        let budget = RetryBudget::new("commit", timeout, seed);
+        let state = State::FetchingMinCommitTs;
         let min_commit_ts = TimeStamp::ZERO;
         let may_be_decided = false;
-        Commit { plan, timeout, left, min_commit_ts, may_be_decided, state, patience, seed }
+        Commit { plan, timeout, left, min_commit_ts, may_be_decided, state, budget, seed }
     }
 
     fn advance(&mut self, now: Duration, input: Input) -> Result<Output<Finished>, Error> {
@@ -140,27 +140,31 @@ impl Commit {
             return self.start(now);
         }
         match (std::mem::replace(&mut self.state, State::Waiting), input) {
-            (State::Floor, Input::Timestamp(Ok(ts))) => {
+            (State::FetchingMinCommitTs, Input::Timestamp(Ok(ts))) => {
                 // Every transaction that committed before this commit started has a commit
                 // timestamp at or below `ts`.
                 self.left.min_commit_ts = self.left.min_commit_ts.max(TimeStamp(ts.0 + 1));
                 self.prewrite(now)
             }
-            (State::Prewriting, Input::Ran(Ok(answered))) => self.on_prewritten(now, answered),
-            (State::Resolving(resolver), Input::Ran(Ok(answered))) => {
-                self.resolve(now, resolver, Told::Ran(answered))
+            (State::Prewriting, Input::Ran(Ok(response))) => self.on_prewritten(now, response),
+            (State::Resolving(resolver), Input::Ran(Ok(response))) => {
+                self.resolve(now, resolver, ResolverInput::Ran(response))
             }
             (State::Resolving(resolver), Input::Timestamp(Ok(ts))) => {
-                self.resolve(now, resolver, Told::Timestamp(ts))
+                self.resolve(now, resolver, ResolverInput::Timestamp(ts))
             }
             (State::Waiting, _) => self.prewrite(now),
-            (State::Drawing, Input::Timestamp(Ok(ts))) => self.on_commit_ts(now, ts),
-            (State::Drawing, Input::Timer) => self.draw(),
-            (State::Committing(commit_ts), Input::Ran(ran)) => self.on_committed(commit_ts, ran),
-            (State::Settling(resolver, error), input) => {
-                self.on_settled(now, resolver, error, input)
+            (State::FetchingCommitTs, Input::Timestamp(Ok(ts))) => self.on_commit_ts(now, ts),
+            (State::FetchingCommitTs, Input::Timer) => self.fetch_commit_ts(),
+            (State::Committing(commit_ts), Input::Ran(result)) => {
+                self.on_committed(commit_ts, result)
             }
-            (State::Remembering(error, at), input) => Ok(self.on_remembered(now, error, at, input)),
+            (State::CheckingStatus(resolver, error), input) => {
+                self.on_status_input(now, resolver, error, input)
+            }
+            (State::CheckingSafePoint(error, at), input) => {
+                Ok(self.on_safe_point_checked(now, error, at, input))
+            }
             (_, Input::Ran(Err(error)) | Input::Timestamp(Err(error))) => Err(error),
             (state, _) => {
                 let what = format!("unexpected input in commit state {state:?}");
@@ -170,7 +174,7 @@ impl Commit {
     }
 
     fn start(&mut self, now: Duration) -> Result<Output<Finished>, Error> {
-        self.patience.start(now);
+        self.budget.start(now);
         if self.plan.mutations.is_empty() {
             return Ok(Output::Done(Finished { result: Ok(None), then: None }));
         }
@@ -179,26 +183,26 @@ impl Commit {
             // The stores derive the commit timestamp from the timestamps that they have seen, so
             // first fetch a lower bound from the TSO.
             CommitMode::Async | CommitMode::OnePhase => {
-                self.state = State::Floor;
+                self.state = State::FetchingMinCommitTs;
                 Ok(Output::Timestamp)
             }
         }
     }
 
     fn prewrite(&mut self, now: Duration) -> Result<Output<Finished>, Error> {
-        let lives = now.saturating_sub(self.plan.began).saturating_add(self.plan.ttl);
-        self.left.ttl_ms = u64::try_from(lives.as_millis()).unwrap_or(u64::MAX);
+        let lock_ttl = now.saturating_sub(self.plan.began).saturating_add(self.plan.ttl);
+        self.left.ttl_ms = u64::try_from(lock_ttl.as_millis()).unwrap_or(u64::MAX);
         self.may_be_decided |= self.left.mode != CommitMode::TwoPhase;
         self.state = State::Prewriting;
-        self.patience.run(now, Command::Prewrite(self.left.clone()))
+        self.budget.run(now, Command::Prewrite(self.left.clone()))
     }
 
     fn on_prewritten(
         &mut self,
         now: Duration,
-        answered: Answered,
+        response: TxnResponse,
     ) -> Result<Output<Finished>, Error> {
-        match answered.reply {
+        match response.reply {
             Reply::Prewritten { one_phase_ts, .. } if one_phase_ts != TimeStamp::ZERO => {
                 return Ok(Output::Done(Finished { result: Ok(Some(one_phase_ts)), then: None }));
             }
@@ -211,12 +215,12 @@ impl Commit {
                 self.min_commit_ts = self.min_commit_ts.max(min_commit_ts);
             }
             Reply::Refused => {}
-            _ => return Err(surprise(&answered)),
+            _ => return Err(unexpected_reply(&response)),
         }
         let mut locks = Vec::new();
-        for error in answered.errors {
+        for error in response.errors {
             match error {
-                KeyError::Locked(lock) if self.gives_way_to(&lock) => {
+                KeyError::Locked(lock) if self.must_yield_to(&lock) => {
                     let start_ts = self.plan.start_ts;
                     let reason = format!(
                         "key {} is locked by newer transaction {}",
@@ -226,20 +230,20 @@ impl Commit {
                     return Err(Error::Aborted { start_ts, reason });
                 }
                 KeyError::Locked(lock) => locks.push(*lock),
-                error => return Err(error_of(&error, self.plan.start_ts)),
+                error => return Err(to_client_error(&error, self.plan.start_ts)),
             }
         }
-        if let Some(Command::Prewrite(left)) = answered.left.map(|left| *left) {
+        if let Some(Command::Prewrite(left)) = response.left.map(|left| *left) {
             let mode = left.mode.min(self.left.mode);
             self.left = Prewrite { mode, is_retry: true, ..left };
-            return self.resolve(now, Resolver::new(locks, TimeStamp::ZERO), Told::Start);
+            return self.resolve(now, Resolver::new(locks, TimeStamp::ZERO), ResolverInput::Start);
         }
         if self.plan.primary.is_none() {
             // The transaction had only `CheckNotExists` mutations, and they all passed.
             return Ok(Output::Done(Finished { result: Ok(None), then: None }));
         }
         match self.left.mode {
-            CommitMode::TwoPhase => self.draw(),
+            CommitMode::TwoPhase => self.fetch_commit_ts(),
             CommitMode::Async | CommitMode::OnePhase => {
                 let commit_ts = self.min_commit_ts;
                 let then = Some(self.commit(locked_keys(&self.plan.mutations), commit_ts, false));
@@ -252,7 +256,7 @@ impl Commit {
         self.plan.for_update_ts == TimeStamp::ZERO
     }
 
-    fn gives_way_to(&self, lock: &Lock) -> bool {
+    fn must_yield_to(&self, lock: &Lock) -> bool {
         self.is_optimistic() && self.plan.start_ts < lock.start_ts
     }
 
@@ -260,17 +264,17 @@ impl Commit {
         &mut self,
         now: Duration,
         mut resolver: Resolver,
-        told: Told,
+        event: ResolverInput,
     ) -> Result<Output<Finished>, Error> {
-        let output = match resolver.step(told)? {
-            Step::Run(command) => self.patience.run(now, command)?,
+        let output = match resolver.step(event)? {
+            Step::Run(command) => self.budget.run(now, command)?,
             Step::Timestamp => Output::Timestamp,
             Step::Done(resolved) => {
                 return match resolved.alive {
                     None => self.prewrite(now),
                     Some((error, left)) => {
                         self.state = State::Waiting;
-                        let wait = self.patience.wait(now, Obstacle::Lock, left, error)?;
+                        let wait = self.budget.wait(now, BackoffReason::Lock, left, error)?;
                         Ok(Output::Wait(wait))
                     }
                 };
@@ -280,27 +284,27 @@ impl Commit {
         Ok(output)
     }
 
-    fn draw(&mut self) -> Result<Output<Finished>, Error> {
-        self.state = State::Drawing;
+    fn fetch_commit_ts(&mut self) -> Result<Output<Finished>, Error> {
+        self.state = State::FetchingCommitTs;
         Ok(Output::Timestamp)
     }
 
     fn on_commit_ts(&mut self, now: Duration, ts: TimeStamp) -> Result<Output<Finished>, Error> {
-        self.state = State::Drawing;
+        self.state = State::FetchingCommitTs;
         if ts < self.min_commit_ts {
             // A read at a future timestamp pushed the minimum commit timestamp. Wait for the TSO to
             // catch up.
-            let error = error_of(
+            let error = to_client_error(
                 &KeyError::CommitTooEarly { min_commit_ts: self.min_commit_ts },
                 self.plan.start_ts,
             );
-            let wait = self.patience.wait(now, Obstacle::Scheduler, Duration::MAX, error)?;
+            let wait = self.budget.wait(now, BackoffReason::Scheduler, Duration::MAX, error)?;
             return Ok(Output::Wait(wait));
         }
         self.state = State::Committing(ts);
         self.may_be_decided = true;
         let command = self.commit(vec![self.left.primary.clone()], ts, true);
-        self.patience.run(now, command)
+        self.budget.run(now, command)
     }
 
     fn commit(&self, keys: Vec<Bytes>, commit_ts: TimeStamp, decides: bool) -> Command {
@@ -310,9 +314,9 @@ impl Commit {
     fn on_committed(
         &mut self,
         commit_ts: TimeStamp,
-        ran: Result<Answered>,
+        result: Result<TxnResponse>,
     ) -> Result<Output<Finished>, Error> {
-        match ran?.errors.first() {
+        match result?.errors.first() {
             None => {
                 let mut keys = locked_keys(&self.plan.mutations);
                 keys.retain(|key| *key != self.left.primary);
@@ -321,9 +325,9 @@ impl Commit {
             }
             Some(KeyError::CommitTooEarly { min_commit_ts }) => {
                 self.min_commit_ts = self.min_commit_ts.max(*min_commit_ts);
-                self.draw()
+                self.fetch_commit_ts()
             }
-            Some(error) => Err(error_of(error, self.plan.start_ts)),
+            Some(error) => Err(to_client_error(error, self.plan.start_ts)),
         }
     }
 
@@ -333,7 +337,7 @@ impl Commit {
         // A write conflict, a missing role or a key mode conflict means that the prewrite can never
         // succeed, so the failure is definite. After any other error, an earlier attempt may still
         // be in flight and commit the transaction.
-        let is_over = match self.may_be_decided {
+        let is_definite = match self.may_be_decided {
             _ if mutant!("client_doubt_is_failure") => true,
             true => matches!(
                 error,
@@ -342,19 +346,19 @@ impl Commit {
             ),
             false => error.kind() != Kind::Undetermined,
         };
-        if is_over {
+        if is_definite {
             let then = self.rollback(&error);
             Output::Done(Finished { result: Err(error), then })
         } else {
-            self.settle(now, error)
+            self.check_status(now, error)
         }
     }
 
     /// Returns the command that rolls back every key that the transaction may have locked, or that
     /// an in-flight prewrite may still lock.
-    fn rollback(&self, because: &Error) -> Option<Command> {
+    fn rollback(&self, cause: &Error) -> Option<Command> {
         let mut keys = locked_keys(&self.plan.mutations);
-        if let Error::WriteConflict { key, .. } = because
+        if let Error::WriteConflict { key, .. } = cause
             && self.is_optimistic()
         {
             // This transaction has no lock on the conflicting key and can never acquire one. On a
@@ -366,43 +370,43 @@ impl Commit {
     }
 
     /// Starts checking the transaction's status, which rolls it back unless it has committed.
-    fn settle(&mut self, now: Duration, error: Error) -> Output<Finished> {
-        self.patience = Patience::new("commit", self.timeout, self.seed.wrapping_add(1));
-        self.patience.start(now);
-        let resolver = Resolver::of_own(self.plan.start_ts, self.left.primary.clone());
-        self.settle_on(now, resolver, error, Told::Start)
+    fn check_status(&mut self, now: Duration, error: Error) -> Output<Finished> {
+        self.budget = RetryBudget::new("commit", self.timeout, self.seed.wrapping_add(1));
+        self.budget.start(now);
+        let resolver = Resolver::for_own_txn(self.plan.start_ts, self.left.primary.clone());
+        self.step_status_check(now, resolver, error, ResolverInput::Start)
     }
 
-    fn on_settled(
+    fn on_status_input(
         &mut self,
         now: Duration,
         resolver: Resolver,
         error: Error,
         input: Input,
     ) -> Result<Output<Finished>, Error> {
-        let told = match input {
-            Input::Ran(Ok(answered)) => Told::Ran(answered),
-            Input::Timestamp(Ok(ts)) => Told::Timestamp(ts),
+        let event = match input {
+            Input::Ran(Ok(response)) => ResolverInput::Ran(response),
+            Input::Timestamp(Ok(ts)) => ResolverInput::Timestamp(ts),
             _ => return Ok(self.on_decision(now, &resolver, error)),
         };
-        Ok(self.settle_on(now, resolver, error, told))
+        Ok(self.step_status_check(now, resolver, error, event))
     }
 
-    fn settle_on(
+    fn step_status_check(
         &mut self,
         now: Duration,
         mut resolver: Resolver,
         error: Error,
-        told: Told,
+        event: ResolverInput,
     ) -> Output<Finished> {
-        let output = match resolver.step(told) {
-            Ok(Step::Run(command)) => self.patience.run(now, command),
+        let output = match resolver.step(event) {
+            Ok(Step::Run(command)) => self.budget.run(now, command),
             Ok(Step::Timestamp) => Ok(Output::Timestamp),
             Ok(Step::Done(_)) | Err(_) => return self.on_decision(now, &resolver, error),
         };
         match output {
             Ok(output) => {
-                self.state = State::Settling(resolver, error);
+                self.state = State::CheckingStatus(resolver, error);
                 output
             }
             Err(_) => self.on_decision(now, &resolver, error),
@@ -416,47 +420,49 @@ impl Commit {
         error: Error,
     ) -> Output<Finished> {
         match resolver.decision() {
-            Some(TimeStamp::ZERO) => self.remember(now, error, read::at(self.plan.start_ts)),
-            decision => self.settled(decision, error),
+            Some(TimeStamp::ZERO) => {
+                self.check_safe_point(now, error, read::at(self.plan.start_ts))
+            }
+            decision => self.finish(decision, error),
         }
     }
 
     /// Reads the primary key at the start timestamp. The store rejects this read if the GC safe
     /// point has passed that timestamp.
-    fn remember(&mut self, now: Duration, error: Error, at: ReadAt) -> Output<Finished> {
+    fn check_safe_point(&mut self, now: Duration, error: Error, at: ReadAt) -> Output<Finished> {
         let read = Command::Get { key: self.left.primary.clone(), at: at.clone() };
-        match self.patience.run(now, read) {
+        match self.budget.run(now, read) {
             Ok(output) => {
-                self.state = State::Remembering(error, at);
+                self.state = State::CheckingSafePoint(error, at);
                 output
             }
-            Err(_) => self.settled(None, error),
+            Err(_) => self.finish(None, error),
         }
     }
 
-    fn on_remembered(
+    fn on_safe_point_checked(
         &mut self,
         now: Duration,
         error: Error,
         mut at: ReadAt,
         input: Input,
     ) -> Output<Finished> {
-        let Input::Ran(Ok(read)) = input else { return self.settled(None, error) };
+        let Input::Ran(Ok(read)) = input else { return self.finish(None, error) };
         match read.errors.first() {
-            None => self.settled(Some(TimeStamp::ZERO), error),
+            None => self.finish(Some(TimeStamp::ZERO), error),
             // An older transaction's lock says nothing about the safe point, so retry and ignore
             // that lock.
             Some(KeyError::Locked(lock)) if !at.resolved.contains(&lock.start_ts) => {
                 at.resolved.push(lock.start_ts);
-                self.remember(now, error, at)
+                self.check_safe_point(now, error, at)
             }
-            Some(_) => self.settled(None, error),
+            Some(_) => self.finish(None, error),
         }
     }
 
     /// Builds the final result from `decision`, which is the commit timestamp, zero if rolled back,
     /// or `None` if unknown.
-    fn settled(&self, decision: Option<TimeStamp>, error: Error) -> Output<Finished> {
+    fn finish(&self, decision: Option<TimeStamp>, error: Error) -> Output<Finished> {
         let finished = match decision {
             Some(TimeStamp::ZERO) => {
                 let start_ts = self.plan.start_ts;

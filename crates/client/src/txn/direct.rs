@@ -9,14 +9,15 @@ use txn::{
     KvPair, LockInfo, LockKind, ScanOptions,
     commands::{
         CheckTxnStatus, LockedKey, MutationOp, PessimisticAction, PessimisticKey, PessimisticLock,
-        PessimisticLockAnswer, PrewriteAnswer, SecondaryLocks, TxnAction, TxnStatus, WaitTimeout,
+        PessimisticLockResponse, PrewriteResponse, SecondaryLocks, TxnAction, TxnStatus,
+        WaitTimeout,
     },
 };
 use types::{Bytes, KeyRange, TimeStamp};
 
 use super::command::{
-    Action, Answered, CheckStatus, CommitMode, KeyError, Lock, LockKeys, Op, Prewrite, ReadAt,
-    Reply,
+    Action, CheckStatus, CommitMode, KeyError, Lock, LockKeys, Op, Prewrite, ReadAt, Reply,
+    TxnResponse,
 };
 use crate::request::{Direction, Pair};
 
@@ -34,13 +35,13 @@ pub fn read_key(
     read: &txn::Read<'_>,
     snapshot: &dyn Snapshot,
     key: &Bytes,
-) -> txn::Result<Answered> {
+) -> txn::Result<TxnResponse> {
     Ok(match read.get(snapshot, key) {
         Ok(value) => {
             let pair = value.map(|value| Pair { key: key.clone(), value });
-            Answered::ok(Reply::Pairs(pair.into_iter().collect()))
+            TxnResponse::ok(Reply::Pairs(pair.into_iter().collect()))
         }
-        Err(txn::Error::Key(error)) => Answered::refused(vec![key_error(error)]),
+        Err(txn::Error::Key(error)) => TxnResponse::rejected(vec![key_error(error)]),
         Err(error) => return Err(error),
     })
 }
@@ -53,7 +54,7 @@ pub fn read_keys(
     read: &txn::Read<'_>,
     snapshot: &dyn Snapshot,
     keys: &[Bytes],
-) -> txn::Result<Answered> {
+) -> txn::Result<TxnResponse> {
     let (mut pairs, mut errors) = (Vec::new(), Vec::new());
     for (key, found) in read.batch_get(snapshot, keys)? {
         match found {
@@ -61,7 +62,7 @@ pub fn read_keys(
             Err(error) => errors.push(key_error(error)),
         }
     }
-    Ok(Answered { errors, ..Answered::ok(Reply::Pairs(pairs)) })
+    Ok(TxnResponse { errors, ..TxnResponse::ok(Reply::Pairs(pairs)) })
 }
 
 /// Scans a range. Returns the pairs before the first lock, and reports all locks as key errors.
@@ -75,7 +76,7 @@ pub fn scan(
     limit: usize,
     keys_only: bool,
     direction: Direction,
-) -> txn::Result<Answered> {
+) -> txn::Result<TxnResponse> {
     let options = ScanOptions {
         reverse: direction == Direction::Reverse,
         key_only: keys_only,
@@ -89,7 +90,7 @@ pub fn scan(
             Err(error) => errors.push(key_error(error)),
         }
     }
-    Ok(Answered { errors, ..Answered::ok(Reply::Pairs(pairs)) })
+    Ok(TxnResponse { errors, ..TxnResponse::ok(Reply::Pairs(pairs)) })
 }
 
 /// Converts a prewrite request.
@@ -128,13 +129,13 @@ pub fn prewrite(prewrite: Prewrite) -> txn::commands::Prewrite {
 }
 
 /// Converts a prewrite result.
-pub fn prewritten(answer: PrewriteAnswer) -> Answered {
-    match answer.errors.is_empty() {
-        true => Answered::ok(Reply::Prewritten {
-            min_commit_ts: answer.min_commit_ts,
-            one_phase_ts: answer.one_pc_commit_ts,
+pub fn prewritten(result: PrewriteResponse) -> TxnResponse {
+    match result.errors.is_empty() {
+        true => TxnResponse::ok(Reply::Prewritten {
+            min_commit_ts: result.min_commit_ts,
+            one_phase_ts: result.one_pc_commit_ts,
         }),
-        false => Answered::refused(answer.errors.into_iter().map(key_error).collect()),
+        false => TxnResponse::rejected(result.errors.into_iter().map(key_error).collect()),
     }
 }
 
@@ -157,9 +158,9 @@ pub fn lock(lock: LockKeys) -> PessimisticLock {
 }
 
 /// Converts the result of a pessimistic lock request for `keys`.
-pub fn locked(keys: Vec<Bytes>, answer: PessimisticLockAnswer) -> Answered {
+pub fn locked(keys: Vec<Bytes>, result: PessimisticLockResponse) -> TxnResponse {
     let pair = |(key, found): (Bytes, LockedKey)| Some(Pair { key, value: found.value? });
-    Answered::ok(Reply::Pairs(keys.into_iter().zip(answer.results).filter_map(pair).collect()))
+    TxnResponse::ok(Reply::Pairs(keys.into_iter().zip(result.results).filter_map(pair).collect()))
 }
 
 /// Converts a transaction status check.
@@ -178,8 +179,8 @@ pub fn check_status(check: CheckStatus) -> CheckTxnStatus {
 }
 
 /// Converts the result of a transaction status check.
-pub fn status(status: TxnStatus) -> Answered {
-    Answered::ok(Reply::Status {
+pub fn status(status: TxnStatus) -> TxnResponse {
+    TxnResponse::ok(Reply::Status {
         ttl_ms: status.lock_ttl,
         commit_ts: status.commit_ts,
         action: match status.action {
@@ -194,8 +195,8 @@ pub fn status(status: TxnStatus) -> Answered {
 }
 
 /// Converts the result of a secondary lock check.
-pub fn secondaries(found: SecondaryLocks) -> Answered {
-    Answered::ok(Reply::Secondaries {
+pub fn secondaries(found: SecondaryLocks) -> TxnResponse {
+    TxnResponse::ok(Reply::Secondaries {
         locks: found.locks.into_iter().map(found_lock).collect(),
         commit_ts: found.commit_ts,
     })

@@ -34,15 +34,15 @@ impl Machine for HeartBeat {
     type Result = ();
 
     fn step(&mut self, now: Duration, input: Input) -> Output<()> {
-        let lives = now.saturating_sub(self.began);
+        let age = now.saturating_sub(self.began);
         match input {
-            _ if limits::CLIENT_TXN_LIFE < lives => Output::Done(()),
-            Input::Ran(Ok(answered)) if !answered.errors.is_empty() => Output::Done(()),
+            _ if limits::CLIENT_TXN_LIFE < age => Output::Done(()),
+            Input::Ran(Ok(response)) if !response.errors.is_empty() => Output::Done(()),
             Input::Timer => Output::Run {
                 command: Command::HeartBeat {
                     primary: self.primary.clone(),
                     start_ts: self.start_ts,
-                    ttl_ms: u64::try_from((lives + self.ttl).as_millis()).unwrap_or(u64::MAX),
+                    ttl_ms: u64::try_from((age + self.ttl).as_millis()).unwrap_or(u64::MAX),
                 },
                 timeout: self.ttl / 2,
             },

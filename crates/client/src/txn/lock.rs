@@ -11,19 +11,19 @@ use std::time::Duration;
 use types::{Bytes, TimeStamp, marks::mutant};
 
 use super::{
-    command::{Answered, Command, KeyError, LockKeys, Reply},
-    machine::{Input, Machine, Output, Patience, error_of, surprise},
-    resolve::{Resolver, Step, Told},
+    command::{Command, KeyError, LockKeys, Reply, TxnResponse},
+    machine::{Input, Machine, Output, RetryBudget, to_client_error, unexpected_reply},
+    resolve::{Resolver, ResolverInput, Step},
 };
-use crate::{Error, Result, backoff::Obstacle, request::Pair};
+use crate::{Error, Result, backoff::BackoffReason, request::Pair};
 
 /// How long a store may wait for another transaction's lock. After that, the client checks the
 /// status of the lock holder.
-const WAIT_AT_STORE: Duration = Duration::from_secs(1);
+const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The extra work that a pessimistic lock request performs on its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum LockIntent {
     /// Only lock the keys.
     Nothing,
     /// Also return the latest values of the keys.
@@ -31,6 +31,10 @@ pub enum Wish {
     /// Lock the keys only if none of them exists.
     Absence,
 }
+
+/// The former name of [`LockIntent`].
+#[deprecated(note = "renamed to `LockIntent`")]
+pub use LockIntent as Wish;
 
 /// The keys and parameters of a pessimistic lock request.
 #[derive(Clone, Debug)]
@@ -41,7 +45,7 @@ pub struct Plan {
     /// request fails.
     pub held: Vec<Bytes>,
     /// Whether to also read the values or check that the keys do not exist.
-    pub wish: Wish,
+    pub wish: LockIntent,
     /// The transaction's primary key.
     pub primary: Bytes,
     /// The transaction's start timestamp.
@@ -76,7 +80,7 @@ pub struct Finished {
 #[derive(Debug)]
 enum State {
     /// Fetching the `for_update_ts`.
-    Drawing,
+    FetchingForUpdateTs,
     /// Locking the keys.
     Locking,
     /// Resolving locks that blocked the request.
@@ -92,7 +96,7 @@ pub struct Lock {
     left: Vec<Bytes>,
     pairs: Vec<Pair>,
     state: State,
-    patience: Patience,
+    budget: RetryBudget,
 }
 
 impl Lock {
@@ -103,18 +107,18 @@ impl Lock {
             plan,
             for_update_ts: TimeStamp::ZERO,
             pairs: Vec::new(),
-            state: State::Drawing,
-            patience: Patience::new("lock", timeout, seed),
+            state: State::FetchingForUpdateTs,
+            budget: RetryBudget::new("lock", timeout, seed),
         }
     }
 
     fn advance(&mut self, now: Duration, input: Input) -> Result<Output<Finished>> {
-        match (std::mem::replace(&mut self.state, State::Drawing), input) {
+        match (std::mem::replace(&mut self.state, State::FetchingForUpdateTs), input) {
             (_, Input::Start) => {
-                self.patience.start(now);
+                self.budget.start(now);
                 Ok(Output::Timestamp)
             }
-            (State::Drawing, Input::Timestamp(ts)) => {
+            (State::FetchingForUpdateTs, Input::Timestamp(ts)) => {
                 // Lock all keys again at the new timestamp, because values read earlier may be
                 // stale.
                 self.for_update_ts = ts?;
@@ -124,57 +128,61 @@ impl Lock {
                 }
                 self.lock(now)
             }
-            (State::Drawing, _) => Ok(Output::Timestamp),
-            (State::Locking, Input::Ran(answered)) => self.on_answer(now, answered?),
+            (State::FetchingForUpdateTs, _) => Ok(Output::Timestamp),
+            (State::Locking, Input::Ran(response)) => self.on_response(now, response?),
             (State::Locking, _) => self.lock(now),
-            (State::Resolving(resolver), Input::Ran(answered)) => {
-                self.resolve(now, resolver, Told::Ran(answered?))
+            (State::Resolving(resolver), Input::Ran(response)) => {
+                self.resolve(now, resolver, ResolverInput::Ran(response?))
             }
             (State::Resolving(resolver), Input::Timestamp(ts)) => {
-                self.resolve(now, resolver, Told::Timestamp(ts?))
+                self.resolve(now, resolver, ResolverInput::Timestamp(ts?))
             }
             (State::Resolving(_), Input::Timer) => self.lock(now),
         }
     }
 
     fn lock(&mut self, now: Duration) -> Result<Output<Finished>> {
-        let lives = now.saturating_sub(self.plan.began).saturating_add(self.plan.ttl);
+        let lock_ttl = now.saturating_sub(self.plan.began).saturating_add(self.plan.ttl);
         let command = Command::Lock(LockKeys {
             keys: self.left.clone(),
-            must_not_exist: self.plan.wish == Wish::Absence,
-            wants_values: self.plan.wish == Wish::Values,
+            must_not_exist: self.plan.wish == LockIntent::Absence,
+            wants_values: self.plan.wish == LockIntent::Values,
             primary: self.plan.primary.clone(),
             start_ts: self.plan.start_ts,
             for_update_ts: self.for_update_ts,
-            ttl_ms: u64::try_from(lives.as_millis()).unwrap_or(u64::MAX),
+            ttl_ms: u64::try_from(lock_ttl.as_millis()).unwrap_or(u64::MAX),
             is_first: self.plan.is_first && self.plan.keys.len() == 1,
-            wait_ms: u64::try_from(WAIT_AT_STORE.as_millis()).unwrap_or(u64::MAX),
+            wait_ms: u64::try_from(LOCK_WAIT_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
         });
         self.state = State::Locking;
-        self.patience.run(now, command)
+        self.budget.run(now, command)
     }
 
-    fn on_answer(&mut self, now: Duration, mut answered: Answered) -> Result<Output<Finished>> {
-        match answered.reply {
+    fn on_response(
+        &mut self,
+        now: Duration,
+        mut response: TxnResponse,
+    ) -> Result<Output<Finished>> {
+        match response.reply {
             Reply::Pairs(ref mut pairs) => self.pairs.append(pairs),
             Reply::Refused => {}
-            _ => return Err(surprise(&answered)),
+            _ => return Err(unexpected_reply(&response)),
         }
-        let (mut locks, mut newer) = (Vec::new(), None);
-        for error in answered.errors {
+        let (mut locks, mut conflict) = (Vec::new(), None);
+        for error in response.errors {
             match error {
                 KeyError::Locked(lock) => locks.push(*lock),
                 KeyError::Conflict { commit_ts, .. } if commit_ts != TimeStamp::ZERO => {
-                    newer = Some(error_of(&error, self.plan.start_ts));
+                    conflict = Some(to_client_error(&error, self.plan.start_ts));
                 }
-                error => return Err(error_of(&error, self.plan.start_ts)),
+                error => return Err(to_client_error(&error, self.plan.start_ts)),
             }
         }
-        if let Some(error) = newer {
-            let wait = self.patience.wait(now, Obstacle::Conflict, Duration::MAX, error)?;
+        if let Some(error) = conflict {
+            let wait = self.budget.wait(now, BackoffReason::Conflict, Duration::MAX, error)?;
             return Ok(if wait.is_zero() { Output::Timestamp } else { Output::Wait(wait) });
         }
-        let Some(left) = answered.left else {
+        let Some(left) = response.left else {
             self.pairs.sort_unstable_by(|a, b| a.key.cmp(&b.key));
             let pairs = std::mem::take(&mut self.pairs);
             let locked = Locked { pairs, for_update_ts: self.for_update_ts };
@@ -183,24 +191,24 @@ impl Lock {
         if let Command::Lock(left) = *left {
             self.left = left.keys;
         }
-        self.resolve(now, Box::new(Resolver::new(locks, TimeStamp::ZERO)), Told::Start)
+        self.resolve(now, Box::new(Resolver::new(locks, TimeStamp::ZERO)), ResolverInput::Start)
     }
 
     fn resolve(
         &mut self,
         now: Duration,
         mut resolver: Box<Resolver>,
-        told: Told,
+        event: ResolverInput,
     ) -> Result<Output<Finished>> {
-        let output = match resolver.step(told)? {
-            Step::Run(command) => self.patience.run(now, command)?,
+        let output = match resolver.step(event)? {
+            Step::Run(command) => self.budget.run(now, command)?,
             Step::Timestamp => Output::Timestamp,
             Step::Done(resolved) => {
                 return match resolved.alive {
                     None => self.lock(now),
                     Some((error, left)) => {
                         self.state = State::Locking;
-                        let wait = self.patience.wait(now, Obstacle::Lock, left, error)?;
+                        let wait = self.budget.wait(now, BackoffReason::Lock, left, error)?;
                         Ok(Output::Wait(wait))
                     }
                 };
@@ -221,8 +229,8 @@ impl Machine for Lock {
             keys.retain(|key| !self.plan.held.contains(key));
             // Without a `for_update_ts`, no lock request has been sent and there is nothing to
             // release.
-            let is_any = for_update_ts != TimeStamp::ZERO && !keys.is_empty();
-            let then = is_any.then_some(Command::Unlock { keys, start_ts, for_update_ts });
+            let may_hold_locks = for_update_ts != TimeStamp::ZERO && !keys.is_empty();
+            let then = may_hold_locks.then_some(Command::Unlock { keys, start_ts, for_update_ts });
             Output::Done(Finished { result: Err(error), then })
         })
     }

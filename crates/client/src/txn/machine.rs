@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use types::TimeStamp;
 
-use super::command::{Answered, Command, KeyError};
+use super::command::{Command, KeyError, TxnResponse};
 use crate::{
     Error,
-    backoff::{Backoff, Obstacle},
+    backoff::{Backoff, BackoffReason},
 };
 
 /// An event that the driver passes to [`Machine::step`].
@@ -20,7 +20,7 @@ pub enum Input {
     /// Starts the state machine. Must be the first input, and must be passed only once.
     Start,
     /// The result of an [`Output::Run`] command.
-    Ran(Result<Answered, Error>),
+    Ran(Result<TxnResponse, Error>),
     /// The result of [`Output::Timestamp`]. The timestamp is greater than all that were issued
     /// before it was requested.
     Timestamp(Result<TimeStamp, Error>),
@@ -57,28 +57,32 @@ pub trait Machine {
 
 /// Wraps a state machine and retries its failed timestamp requests with backoff, up to a timeout.
 #[derive(Debug)]
-pub struct Insistent<M> {
+pub struct Retrying<M> {
     machine: M,
-    patience: Patience,
+    budget: RetryBudget,
     is_waiting: bool,
 }
 
-impl<M> Insistent<M> {
+/// The former name of [`Retrying`].
+#[deprecated(note = "renamed to `Retrying`")]
+pub use Retrying as Insistent;
+
+impl<M> Retrying<M> {
     /// Wraps `machine`. `timeout` limits the time spent fetching each timestamp. `seed` only
     /// affects backoff jitter.
-    pub fn new(machine: M, timeout: Duration, seed: u64) -> Insistent<M> {
-        let patience = Patience::new("timestamp", timeout, seed);
-        Insistent { machine, patience, is_waiting: false }
+    pub fn new(machine: M, timeout: Duration, seed: u64) -> Retrying<M> {
+        let budget = RetryBudget::new("timestamp", timeout, seed);
+        Retrying { machine, budget, is_waiting: false }
     }
 }
 
-impl<M: Machine> Machine for Insistent<M> {
+impl<M: Machine> Machine for Retrying<M> {
     type Result = M::Result;
 
     fn step(&mut self, now: Duration, input: Input) -> Output<M::Result> {
         let output = match input {
             Input::Timestamp(Err(error)) if error.is_retryable() => {
-                match self.patience.wait(now, Obstacle::Scheduler, Duration::MAX, error) {
+                match self.budget.wait(now, BackoffReason::Scheduler, Duration::MAX, error) {
                     Ok(wait) => {
                         self.is_waiting = true;
                         return Output::Wait(wait);
@@ -93,7 +97,7 @@ impl<M: Machine> Machine for Insistent<M> {
             input => self.machine.step(now, input),
         };
         if let Output::Timestamp = output {
-            self.patience.start(now);
+            self.budget.start(now);
         }
         output
     }
@@ -101,7 +105,7 @@ impl<M: Machine> Machine for Insistent<M> {
 
 /// The timeout, backoff state and first error of one operation.
 #[derive(Debug)]
-pub(super) struct Patience {
+pub(super) struct RetryBudget {
     operation: &'static str,
     timeout: Duration,
     started: Duration,
@@ -109,10 +113,10 @@ pub(super) struct Patience {
     first_error: Option<Error>,
 }
 
-impl Patience {
-    pub(super) fn new(operation: &'static str, timeout: Duration, seed: u64) -> Patience {
+impl RetryBudget {
+    pub(super) fn new(operation: &'static str, timeout: Duration, seed: u64) -> RetryBudget {
         let (started, backoff) = (Duration::ZERO, Backoff::new(seed));
-        Patience { operation, timeout, started, backoff, first_error: None }
+        RetryBudget { operation, timeout, started, backoff, first_error: None }
     }
 
     /// Starts the timeout at `now`.
@@ -120,7 +124,7 @@ impl Patience {
         self.started = now;
     }
 
-    fn left(&self, now: Duration) -> Duration {
+    fn remaining(&self, now: Duration) -> Duration {
         self.started.saturating_add(self.timeout).saturating_sub(now)
     }
 
@@ -129,7 +133,7 @@ impl Patience {
     /// # Errors
     /// Returns `Timeout` if no time remains.
     pub(super) fn run<T>(&mut self, now: Duration, command: Command) -> Result<Output<T>, Error> {
-        match self.left(now) {
+        match self.remaining(now) {
             Duration::ZERO => Err(self.give_up(now)),
             timeout => Ok(Output::Run { command, timeout }),
         }
@@ -142,13 +146,13 @@ impl Patience {
     pub(super) fn wait(
         &mut self,
         now: Duration,
-        obstacle: Obstacle,
+        reason: BackoffReason,
         at_most: Duration,
         error: Error,
     ) -> Result<Duration, Error> {
         self.first_error.get_or_insert(error);
-        let duration = self.backoff.next(obstacle).min(at_most);
-        if self.left(now) <= duration {
+        let duration = self.backoff.next(reason).min(at_most);
+        if self.remaining(now) <= duration {
             return Err(self.give_up(now));
         }
         Ok(duration)
@@ -164,7 +168,7 @@ impl Patience {
 }
 
 /// Converts a store's key error into a client error for transaction `start_ts`.
-pub(super) fn error_of(error: &KeyError, start_ts: TimeStamp) -> Error {
+pub(super) fn to_client_error(error: &KeyError, start_ts: TimeStamp) -> Error {
     let aborted = |reason: &str| Error::Aborted { start_ts, reason: reason.to_owned() };
     match error {
         KeyError::Locked(lock) => Error::Locked { lock_ts: lock.start_ts, key: lock.key.clone() },
@@ -178,7 +182,9 @@ pub(super) fn error_of(error: &KeyError, start_ts: TimeStamp) -> Error {
         KeyError::Deadlock { key, lock_ts } => {
             Error::Deadlock { start_ts, lock_ts: *lock_ts, key: key.clone() }
         }
-        KeyError::CommitTooEarly { .. } => aborted("commit timestamp is below the minimum commit timestamp"),
+        KeyError::CommitTooEarly { .. } => {
+            aborted("commit timestamp is below the minimum commit timestamp")
+        }
         KeyError::Unknown => aborted("transaction not found at its primary key"),
         KeyError::LockNotFound { .. } => aborted("lock not found"),
         KeyError::NotPrimary => aborted("primary key mismatch"),
@@ -188,6 +194,6 @@ pub(super) fn error_of(error: &KeyError, start_ts: TimeStamp) -> Error {
 
 /// Returns the error for a reply that does not match its command type, which would be a bug in
 /// `plan.rs`.
-pub(super) fn surprise(answered: &Answered) -> Error {
-    Error::BadAnswer { who: "this client".to_owned(), what: format!("{:?}", answered.reply) }
+pub(super) fn unexpected_reply(response: &TxnResponse) -> Error {
+    Error::BadAnswer { who: "this client".to_owned(), what: format!("{:?}", response.reply) }
 }

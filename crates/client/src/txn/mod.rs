@@ -35,15 +35,19 @@ pub mod read;
 mod resolve;
 mod transaction;
 
-pub use command::{Answered, Command, CommitMode};
+#[allow(deprecated, reason = "released name")]
+pub use command::Answered;
+pub use command::{Command, CommitMode, TxnResponse};
 pub use commit::Commit;
 pub use heart_beat::HeartBeat;
 pub use lock::Lock;
-pub use machine::{Input, Insistent, Machine, Output};
+#[allow(deprecated, reason = "released name")]
+pub use machine::Insistent;
+pub use machine::{Input, Machine, Output, Retrying};
 pub use read::Read;
 pub use transaction::{Locking, Lookup, Transaction};
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod mock_store;
 #[cfg(test)]
-pub(crate) mod world;
+mod tests;

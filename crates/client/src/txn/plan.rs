@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use types::{Bytes, KeyRange, TimeStamp, limits};
 
-use super::command::{Answered, Command, KeyError, Lock, Prewrite, Reply};
+use super::command::{Command, KeyError, Lock, Prewrite, Reply, TxnResponse};
 use crate::{
     KeyLayout, Result,
-    raw::{self, Anchor},
+    raw::{self, RoutingKey},
     request::{Direction, Pair},
 };
 
@@ -55,12 +55,12 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
         Command::HeartBeat { primary, start_ts, ttl_ms } => {
             vec![Command::HeartBeat { primary: wrap(primary)?, start_ts, ttl_ms }]
         }
-        mut of_keys => {
-            if let Command::Lock(lock) = &mut of_keys {
+        mut keyed => {
+            if let Command::Lock(lock) = &mut keyed {
                 lock.primary = wrap(std::mem::take(&mut lock.primary))?;
             }
-            let keys = wrap_all(keys_of(&mut of_keys).map(std::mem::take).unwrap_or_default())?;
-            raw::chunks(keys, Bytes::len).map(|keys| with_keys(&of_keys, keys)).collect()
+            let keys = wrap_all(keys_of(&mut keyed).map(std::mem::take).unwrap_or_default())?;
+            raw::chunks(keys, Bytes::len).map(|keys| with_keys(&keyed, keys)).collect()
         }
     })
 }
@@ -92,20 +92,20 @@ fn with_keys(command: &Command, keys: Vec<Bytes>) -> Command {
 }
 
 /// Returns the key used to look up the region for `command`.
-pub(crate) fn anchor(command: &Command) -> Anchor {
-    let first = |keys: &Vec<Bytes>| Anchor::At(keys.first().cloned().unwrap_or_default());
+pub(crate) fn routing_key(command: &Command) -> RoutingKey {
+    let first = |keys: &Vec<Bytes>| RoutingKey::At(keys.first().cloned().unwrap_or_default());
     match command {
-        Command::Get { key, .. } => Anchor::At(key.clone()),
+        Command::Get { key, .. } => RoutingKey::At(key.clone()),
         Command::Scan { range, direction: Direction::Reverse, .. } => {
-            Anchor::Before(range.end.clone())
+            RoutingKey::Before(range.end.clone())
         }
-        Command::Scan { range, .. } => Anchor::At(range.start.clone()),
+        Command::Scan { range, .. } => RoutingKey::At(range.start.clone()),
         Command::Prewrite(prewrite) => {
             let first = prewrite.mutations.first();
-            Anchor::At(first.map(|mutation| mutation.key.clone()).unwrap_or_default())
+            RoutingKey::At(first.map(|mutation| mutation.key.clone()).unwrap_or_default())
         }
-        Command::CheckStatus(check) => Anchor::At(check.primary.clone()),
-        Command::HeartBeat { primary, .. } => Anchor::At(primary.clone()),
+        Command::CheckStatus(check) => RoutingKey::At(check.primary.clone()),
+        Command::HeartBeat { primary, .. } => RoutingKey::At(primary.clone()),
         Command::BatchGet { keys, .. }
         | Command::Commit { keys, .. }
         | Command::Rollback { keys, .. }
@@ -125,7 +125,7 @@ pub(crate) fn fit(
     page: usize,
     layout: KeyLayout,
 ) -> Result<(Command, Option<Command>)> {
-    let here = |key: &Bytes| region.contains(&layout.region_key(key));
+    let in_region = |key: &Bytes| region.contains(&layout.region_key(key));
     let mut part = command.clone();
     let rest = match &mut part {
         Command::Scan { range, limit, .. } => {
@@ -134,7 +134,7 @@ pub(crate) fn fit(
             None
         }
         Command::Prewrite(prewrite) => {
-            let rest = raw::split(&mut prewrite.mutations, |mutation| here(&mutation.key));
+            let rest = raw::split(&mut prewrite.mutations, |mutation| in_region(&mutation.key));
             if rest.is_some() {
                 // 1PC cannot span regions. If an earlier attempt already committed with 1PC, the
                 // stores report that.
@@ -142,9 +142,9 @@ pub(crate) fn fit(
             }
             rest.map(|mutations| Command::Prewrite(Prewrite { mutations, ..prewrite.clone() }))
         }
-        of_keys => keys_of(of_keys)
-            .and_then(|keys| raw::split(keys, here))
-            .map(|keys| with_keys(of_keys, keys)),
+        keyed => keys_of(keyed)
+            .and_then(|keys| raw::split(keys, in_region))
+            .map(|keys| with_keys(keyed, keys)),
     };
     Ok((part, rest))
 }
@@ -152,10 +152,10 @@ pub(crate) fn fit(
 /// Caps a lock request's wait time at `max_wait`, so that the store responds before the request
 /// times out and the client learns which transaction holds the lock. The minimum is 1 ms, because
 /// zero selects the store's default.
-pub(crate) fn limit_wait(command: &mut Command, most: Duration) {
+pub(crate) fn limit_wait(command: &mut Command, max_wait: Duration) {
     if let Command::Lock(lock) = command {
-        let most = u64::try_from(most.as_millis()).unwrap_or(u64::MAX).max(1);
-        lock.wait_ms = lock.wait_ms.min(most);
+        let max_wait = u64::try_from(max_wait.as_millis()).unwrap_or(u64::MAX).max(1);
+        lock.wait_ms = lock.wait_ms.min(max_wait);
     }
 }
 
@@ -172,15 +172,15 @@ pub(crate) fn mark_retry(command: &mut Command) {
 /// # Errors
 /// Returns the reason if the response is invalid.
 pub(crate) fn absorb(
-    merged: &mut Option<Answered>,
+    merged: &mut Option<TxnResponse>,
     command: &Command,
     sent: &Command,
-    answered: Answered,
+    response: TxnResponse,
     layout: KeyLayout,
 ) -> Result<Option<Command>, String> {
-    let errors = answered.errors;
+    let errors = response.errors;
     let (mut left, mut next) = (None, None);
-    let reply = match (sent, answered.reply) {
+    let reply = match (sent, response.reply) {
         (_, Reply::Refused) => {
             if errors.is_empty() {
                 return Err("command rejected without a key error".to_owned());
@@ -206,7 +206,7 @@ pub(crate) fn absorb(
             let mut rest = command.clone();
             if let Command::Scan { range: all, limit: wanted, direction, .. } = &mut rest {
                 let locked = errors.iter().find_map(key_of);
-                let goes_on = match &locked {
+                let has_more = match &locked {
                     // The pairs before the first lock have been read, so resume at the lock.
                     Some(locked) => {
                         raw::check_page(range, *limit, *direction, &pairs)?;
@@ -220,8 +220,8 @@ pub(crate) fn absorb(
                     None => raw::after_page((all, wanted, *direction), range, *limit, &pairs)?,
                 };
                 match locked {
-                    Some(_) => left = goes_on.then_some(rest),
-                    None => next = goes_on.then_some(rest),
+                    Some(_) => left = has_more.then_some(rest),
+                    None => next = has_more.then_some(rest),
                 }
             }
             Reply::Pairs(user_pairs(pairs, layout)?)
@@ -252,16 +252,16 @@ pub(crate) fn absorb(
     let errors =
         errors.into_iter().map(|error| user_error(error, layout)).collect::<Result<Vec<_>, _>>()?;
     let left = left.map(|left| user_command(left, layout)).transpose()?.map(Box::new);
-    let answered = Answered { reply, errors, left };
+    let response = TxnResponse { reply, errors, left };
     *merged = Some(match merged.take() {
-        None => answered,
-        Some(before) => join(before, answered),
+        None => response,
+        Some(before) => join(before, response),
     });
     Ok(next)
 }
 
 /// Merges two responses for disjoint sets of keys.
-fn join(a: Answered, b: Answered) -> Answered {
+fn join(a: TxnResponse, b: TxnResponse) -> TxnResponse {
     let reply = match (a.reply, b.reply) {
         (Reply::Refused, reply) | (reply, Reply::Refused) => reply,
         (Reply::Pairs(mut a), Reply::Pairs(b)) => {
@@ -295,7 +295,7 @@ fn join(a: Answered, b: Answered) -> Answered {
         }
         (a, b) => a.or(b),
     };
-    Answered { reply, errors, left }
+    TxnResponse { reply, errors, left }
 }
 
 /// Merges `b` into `a`. Both must be parts of the same command.
@@ -400,28 +400,30 @@ pub(crate) fn may_be_async(keys: &[Bytes]) -> bool {
 }
 
 /// The keys that a command operates on, for error messages.
-pub(crate) enum About<'a> {
+pub(crate) enum CommandSubject<'a> {
     Key(&'a Bytes),
     Keys(usize),
     Range(&'a KeyRange),
 }
 
 /// Returns the keys that `command` operates on.
-pub(crate) fn about(command: &Command) -> About<'_> {
+pub(crate) fn subject(command: &Command) -> CommandSubject<'_> {
     match command {
-        Command::Get { key, .. } | Command::HeartBeat { primary: key, .. } => About::Key(key),
-        Command::CheckStatus(check) => About::Key(&check.primary),
-        Command::Scan { range, .. } => About::Range(range),
-        Command::Prewrite(prewrite) => About::Keys(prewrite.mutations.len()),
-        Command::Lock(lock) => About::Keys(lock.keys.len()),
+        Command::Get { key, .. } | Command::HeartBeat { primary: key, .. } => {
+            CommandSubject::Key(key)
+        }
+        Command::CheckStatus(check) => CommandSubject::Key(&check.primary),
+        Command::Scan { range, .. } => CommandSubject::Range(range),
+        Command::Prewrite(prewrite) => CommandSubject::Keys(prewrite.mutations.len()),
+        Command::Lock(lock) => CommandSubject::Keys(lock.keys.len()),
         Command::BatchGet { keys, .. }
         | Command::Commit { keys, .. }
         | Command::Rollback { keys, .. }
         | Command::Unlock { keys, .. }
         | Command::CheckSecondaries { keys, .. }
         | Command::Resolve { keys, .. } => match &keys[..] {
-            [key] => About::Key(key),
-            keys => About::Keys(keys.len()),
+            [key] => CommandSubject::Key(key),
+            keys => CommandSubject::Keys(keys.len()),
         },
     }
 }

@@ -9,11 +9,11 @@ use std::time::Duration;
 use types::{TimeStamp, marks::mutant};
 
 use super::{
-    command::{Answered, Command, KeyError, ReadAt, Reply},
-    machine::{Input, Machine, Output, Patience, error_of, surprise},
-    resolve::{Resolver, Step, Told},
+    command::{Command, KeyError, ReadAt, Reply, TxnResponse},
+    machine::{Input, Machine, Output, RetryBudget, to_client_error, unexpected_reply},
+    resolve::{Resolver, ResolverInput, Step},
 };
-use crate::{Error, Result, backoff::Obstacle, request::Pair};
+use crate::{Error, Result, backoff::BackoffReason, request::Pair};
 
 /// The state machine for one snapshot read.
 #[derive(Debug)]
@@ -22,74 +22,74 @@ pub struct Read {
     left: Option<Command>,
     pairs: Vec<Pair>,
     resolver: Option<Resolver>,
-    patience: Patience,
+    budget: RetryBudget,
 }
 
 impl Read {
     /// Creates a read. `command` must be a get, batch get or scan. `seed` only affects backoff
     /// jitter.
     pub fn new(command: Command, timeout: Duration, seed: u64) -> Read {
-        let patience = Patience::new(command.name(), timeout, seed);
-        Read { left: Some(command), pairs: Vec::new(), resolver: None, patience }
+        let budget = RetryBudget::new(command.name(), timeout, seed);
+        Read { left: Some(command), pairs: Vec::new(), resolver: None, budget }
     }
 
     fn advance(&mut self, now: Duration, input: Input) -> Result<Output<Result<Vec<Pair>>>> {
-        let told = match input {
+        let event = match input {
             Input::Start => {
-                self.patience.start(now);
-                return self.ask(now);
+                self.budget.start(now);
+                return self.read_remaining(now);
             }
-            Input::Timer => return self.ask(now),
-            Input::Timestamp(ts) => Told::Timestamp(ts?),
-            Input::Ran(answered) => Told::Ran(answered?),
+            Input::Timer => return self.read_remaining(now),
+            Input::Timestamp(ts) => ResolverInput::Timestamp(ts?),
+            Input::Ran(response) => ResolverInput::Ran(response?),
         };
-        match (self.resolver.take(), told) {
-            (Some(resolver), told) => self.resolve(now, resolver, told),
-            (None, Told::Ran(answered)) => self.on_answer(now, answered),
-            (None, _) => self.ask(now),
+        match (self.resolver.take(), event) {
+            (Some(resolver), event) => self.resolve(now, resolver, event),
+            (None, ResolverInput::Ran(response)) => self.on_response(now, response),
+            (None, _) => self.read_remaining(now),
         }
     }
 
-    fn ask(&mut self, now: Duration) -> Result<Output<Result<Vec<Pair>>>> {
+    fn read_remaining(&mut self, now: Duration) -> Result<Output<Result<Vec<Pair>>>> {
         match &self.left {
-            Some(command) => self.patience.run(now, command.clone()),
+            Some(command) => self.budget.run(now, command.clone()),
             None => Ok(Output::Done(Ok(std::mem::take(&mut self.pairs)))),
         }
     }
 
-    fn on_answer(
+    fn on_response(
         &mut self,
         now: Duration,
-        mut answered: Answered,
+        mut response: TxnResponse,
     ) -> Result<Output<Result<Vec<Pair>>>> {
-        match answered.reply {
+        match response.reply {
             Reply::Pairs(ref mut pairs) => self.pairs.append(pairs),
             Reply::Refused => {}
-            _ => return Err(surprise(&answered)),
+            _ => return Err(unexpected_reply(&response)),
         }
         let version = self.at().map(|at| at.version).unwrap_or_default();
-        self.left = answered.left.map(|left| *left);
+        self.left = response.left.map(|left| *left);
         let mut locks = Vec::new();
-        for error in answered.errors {
+        for error in response.errors {
             match error {
                 KeyError::Locked(lock) => locks.push(*lock),
-                error => return Err(error_of(&error, version)),
+                error => return Err(to_client_error(&error, version)),
             }
         }
         if locks.is_empty() {
-            return self.ask(now);
+            return self.read_remaining(now);
         }
-        self.resolve(now, Resolver::new(locks, version), Told::Start)
+        self.resolve(now, Resolver::new(locks, version), ResolverInput::Start)
     }
 
     fn resolve(
         &mut self,
         now: Duration,
         mut resolver: Resolver,
-        told: Told,
+        event: ResolverInput,
     ) -> Result<Output<Result<Vec<Pair>>>> {
-        let output = match resolver.step(told)? {
-            Step::Run(command) => self.patience.run(now, command)?,
+        let output = match resolver.step(event)? {
+            Step::Run(command) => self.budget.run(now, command)?,
             Step::Timestamp => Output::Timestamp,
             Step::Done(resolved) => {
                 if let Some(at) = self.at() {
@@ -98,15 +98,15 @@ impl Read {
                     at.resolved.dedup();
                 }
                 return match resolved.alive {
-                    None => self.ask(now),
+                    None => self.read_remaining(now),
                     Some((Error::Locked { lock_ts, .. }, _))
                         if mutant!("client_passes_live_locks") =>
                     {
                         self.at().into_iter().for_each(|at| at.resolved.push(lock_ts));
-                        self.ask(now)
+                        self.read_remaining(now)
                     }
                     Some((error, left)) => {
-                        let wait = self.patience.wait(now, Obstacle::Lock, left, error)?;
+                        let wait = self.budget.wait(now, BackoffReason::Lock, left, error)?;
                         Ok(Output::Wait(wait))
                     }
                 };

@@ -17,8 +17,8 @@ use std::{collections::VecDeque, time::Duration};
 use types::{Bytes, TimeStamp, marks::mutant};
 
 use super::{
-    command::{Action, Answered, CheckStatus, Command, KeyError, Lock, Reply},
-    machine::{error_of, surprise},
+    command::{Action, CheckStatus, Command, KeyError, Lock, Reply, TxnResponse},
+    machine::{to_client_error, unexpected_reply},
 };
 use crate::{Error, Result};
 
@@ -43,15 +43,15 @@ pub(super) enum Step {
 
 /// An input to the resolver.
 #[derive(Debug)]
-pub(super) enum Told {
+pub(super) enum ResolverInput {
     Start,
-    Ran(Answered),
+    Ran(TxnResponse),
     Timestamp(TimeStamp),
 }
 
 /// A transaction whose locks were encountered.
 #[derive(Debug)]
-struct Met {
+struct LockHolder {
     /// One of the transaction's locks.
     lock: Lock,
     /// The keys on which its locks were encountered.
@@ -69,19 +69,19 @@ struct Met {
 #[derive(Debug)]
 enum State {
     /// Fetching the current timestamp.
-    Clock,
+    FetchingTimestamp,
     /// Checking the status at the primary key.
-    Status(Met),
+    Status(LockHolder),
     /// Checking the secondary keys of an async commit.
-    Secondaries(Met, Box<Lock>),
+    Secondaries(LockHolder, Box<Lock>),
     /// Committing, rolling back or releasing the locks.
-    Ending,
+    Resolving,
 }
 
 /// A state machine that resolves a set of locks, one transaction at a time.
 #[derive(Debug)]
 pub(super) struct Resolver {
-    queue: VecDeque<Met>,
+    queue: VecDeque<LockHolder>,
     caller_ts: TimeStamp,
     now_ts: TimeStamp,
     state: State,
@@ -95,16 +95,16 @@ impl Resolver {
     /// Creates a resolver for `locks`. `caller_ts` is the read timestamp, or zero for a writer,
     /// which cannot bypass locks.
     pub(super) fn new(locks: Vec<Lock>, caller_ts: TimeStamp) -> Resolver {
-        let mut queue: VecDeque<Met> = VecDeque::new();
+        let mut queue: VecDeque<LockHolder> = VecDeque::new();
         for lock in locks {
-            let known = queue.iter_mut().find(|met| {
-                met.lock.start_ts == lock.start_ts
-                    && met.lock.is_pessimistic == lock.is_pessimistic
-                    && met.lock.primary == lock.primary
+            let known = queue.iter_mut().find(|holder| {
+                holder.lock.start_ts == lock.start_ts
+                    && holder.lock.is_pessimistic == lock.is_pessimistic
+                    && holder.lock.primary == lock.primary
             });
             match known {
-                Some(met) => met.keys.push(lock.key),
-                None => queue.push_back(Met {
+                Some(holder) => holder.keys.push(lock.key),
+                None => queue.push_back(LockHolder {
                     keys: vec![lock.key.clone()],
                     lock,
                     rollback_if_unknown: false,
@@ -113,22 +113,22 @@ impl Resolver {
                 }),
             }
         }
-        for met in &mut queue {
-            met.keys.sort_unstable();
-            met.keys.dedup();
+        for holder in &mut queue {
+            holder.keys.sort_unstable();
+            holder.keys.dedup();
         }
-        let (state, resolved) = (State::Clock, Resolved::default());
+        let (state, resolved) = (State::FetchingTimestamp, Resolved::default());
         Resolver { queue, caller_ts, now_ts: TimeStamp::ZERO, state, resolved, decision: None }
     }
 
     /// Creates a resolver that determines the status of the client's own transaction, and rolls it
     /// back unless it has committed.
-    pub(super) fn of_own(start_ts: TimeStamp, primary: Bytes) -> Resolver {
+    pub(super) fn for_own_txn(start_ts: TimeStamp, primary: Bytes) -> Resolver {
         let lock = Lock { key: primary.clone(), primary, start_ts, ..Lock::default() };
         let mut resolver = Resolver::new(vec![lock], TimeStamp::ZERO);
-        if let Some(met) = resolver.queue.front_mut() {
-            met.is_own = true;
-            met.rollback_if_unknown = true;
+        if let Some(holder) = resolver.queue.front_mut() {
+            holder.is_own = true;
+            holder.rollback_if_unknown = true;
         }
         resolver
     }
@@ -143,23 +143,25 @@ impl Resolver {
     ///
     /// # Errors
     /// Returns an error if a store sends an unexpected key error or reply.
-    pub(super) fn step(&mut self, told: Told) -> Result<Step> {
-        let answered = match told {
+    pub(super) fn step(&mut self, input: ResolverInput) -> Result<Step> {
+        let response = match input {
             // The client's own transaction is resolved regardless of its TTL, so no timestamp is
             // needed.
-            Told::Start if self.queue.iter().all(|met| met.is_own) => return self.next(),
-            Told::Start => return Ok(Step::Timestamp),
-            Told::Timestamp(now) => {
+            ResolverInput::Start if self.queue.iter().all(|holder| holder.is_own) => {
+                return self.next();
+            }
+            ResolverInput::Start => return Ok(Step::Timestamp),
+            ResolverInput::Timestamp(now) => {
                 self.now_ts = now;
                 return self.next();
             }
-            Told::Ran(answered) => answered,
+            ResolverInput::Ran(response) => response,
         };
-        match std::mem::replace(&mut self.state, State::Clock) {
-            State::Status(met) => self.on_status(met, answered),
-            State::Secondaries(met, primary) => self.on_secondaries(met, &primary, answered),
-            State::Clock | State::Ending => match answered.errors.first() {
-                Some(error) => Err(error_of(error, TimeStamp::ZERO)),
+        match std::mem::replace(&mut self.state, State::FetchingTimestamp) {
+            State::Status(holder) => self.on_status(holder, response),
+            State::Secondaries(holder, primary) => self.on_secondaries(holder, &primary, response),
+            State::FetchingTimestamp | State::Resolving => match response.errors.first() {
+                Some(error) => Err(to_client_error(error, TimeStamp::ZERO)),
                 None => self.next(),
             },
         }
@@ -168,143 +170,160 @@ impl Resolver {
     /// Starts on the next transaction, or finishes if there is none.
     fn next(&mut self) -> Result<Step> {
         match self.queue.pop_front() {
-            Some(met) => Ok(self.ask(met)),
+            Some(holder) => Ok(self.check_status(holder)),
             None => Ok(Step::Done(std::mem::take(&mut self.resolved))),
         }
     }
 
-    fn ask(&mut self, met: Met) -> Step {
-        let lock = &met.lock;
+    fn check_status(&mut self, holder: LockHolder) -> Step {
+        let lock = &holder.lock;
         let check = CheckStatus {
             primary: lock.primary.clone(),
             lock_ts: lock.start_ts,
             caller_ts: self.caller_ts,
             // A store reports a TTL of zero to request that the lock be resolved immediately.
             current_ts: if lock.ttl_ms == 0 { TimeStamp::MAX } else { self.now_ts },
-            rollback_if_unknown: met.rollback_if_unknown,
-            force_two_phases: met.force_two_phases,
+            rollback_if_unknown: holder.rollback_if_unknown,
+            force_two_phases: holder.force_two_phases,
             met_pessimistic: lock.is_pessimistic,
         };
-        self.state = State::Status(met);
+        self.state = State::Status(holder);
         Step::Run(Command::CheckStatus(check))
     }
 
-    fn on_status(&mut self, mut met: Met, answered: Answered) -> Result<Step> {
-        match answered.errors.into_iter().next() {
+    fn on_status(&mut self, mut holder: LockHolder, response: TxnResponse) -> Result<Step> {
+        match response.errors.into_iter().next() {
             None => {}
             Some(KeyError::Unknown) => {
                 // Until the lock expires, the primary key's prewrite may still be in flight.
-                let left = self.left(met.lock.start_ts, met.lock.ttl_ms);
-                if !left.is_zero() {
-                    return self.let_live(&met, left);
+                let remaining_ttl = self.remaining_ttl(holder.lock.start_ts, holder.lock.ttl_ms);
+                if !remaining_ttl.is_zero() {
+                    return self.record_live(&holder, remaining_ttl);
                 }
-                met.rollback_if_unknown = true;
-                return Ok(self.ask(met));
+                holder.rollback_if_unknown = true;
+                return Ok(self.check_status(holder));
             }
             // The transaction chose a new primary key after failing to lock the first one. This
             // pessimistic lock is stale and can be released.
-            Some(KeyError::NotPrimary) if met.lock.is_pessimistic => {
-                return Ok(self.unlock(met));
+            Some(KeyError::NotPrimary) if holder.lock.is_pessimistic => {
+                return Ok(self.unlock(holder));
             }
-            Some(error) => return Err(error_of(&error, met.lock.start_ts)),
+            Some(error) => return Err(to_client_error(&error, holder.lock.start_ts)),
         }
-        let Reply::Status { ttl_ms, commit_ts, action, lock } = answered.reply else {
-            return Err(surprise(&Answered::ok(answered.reply)));
+        let Reply::Status { ttl_ms, commit_ts, action, lock } = response.reply else {
+            return Err(unexpected_reply(&TxnResponse::ok(response.reply)));
         };
         if ttl_ms == 0 {
             return Ok(match action {
-                Action::Undecided => self.unlock(met),
+                Action::Undecided => self.unlock(holder),
                 // A pessimistic lock that was never prewritten has no value to commit.
-                Action::None | Action::Pushed if met.lock.is_pessimistic => self.unlock(met),
-                Action::None | Action::Pushed => self.end(met.lock.start_ts, met.keys, commit_ts),
+                Action::None | Action::Pushed if holder.lock.is_pessimistic => self.unlock(holder),
+                Action::None | Action::Pushed => {
+                    self.resolve(holder.lock.start_ts, holder.keys, commit_ts)
+                }
             });
         }
-        let left = if met.is_own { Duration::ZERO } else { self.left(met.lock.start_ts, ttl_ms) };
+        let remaining_ttl = if holder.is_own {
+            Duration::ZERO
+        } else {
+            self.remaining_ttl(holder.lock.start_ts, ttl_ms)
+        };
         match lock {
-            Some(primary) if primary.is_async && !met.force_two_phases && left.is_zero() => {
-                self.ask_secondaries(met, primary)
+            Some(primary)
+                if primary.is_async && !holder.force_two_phases && remaining_ttl.is_zero() =>
+            {
+                self.check_secondaries(holder, primary)
             }
             _ if action == Action::Pushed && self.caller_ts != TimeStamp::ZERO => {
-                self.resolved.pushed.push(met.lock.start_ts);
+                self.resolved.pushed.push(holder.lock.start_ts);
                 self.next()
             }
-            _ => self.let_live(&met, left),
+            _ => self.record_live(&holder, remaining_ttl),
         }
     }
 
-    fn ask_secondaries(&mut self, met: Met, primary: Box<Lock>) -> Result<Step> {
+    fn check_secondaries(&mut self, holder: LockHolder, primary: Box<Lock>) -> Result<Step> {
         if primary.secondaries.is_empty() {
             let commit_ts = primary.min_commit_ts;
-            return Ok(self.end_all(met, &primary, commit_ts));
+            return Ok(self.resolve_all(holder, &primary, commit_ts));
         }
         let mut keys = primary.secondaries.clone();
         keys.sort_unstable();
-        let start_ts = met.lock.start_ts;
-        self.state = State::Secondaries(met, primary);
+        let start_ts = holder.lock.start_ts;
+        self.state = State::Secondaries(holder, primary);
         Ok(Step::Run(Command::CheckSecondaries { keys, start_ts }))
     }
 
-    fn on_secondaries(&mut self, mut met: Met, primary: &Lock, answered: Answered) -> Result<Step> {
-        if let Some(error) = answered.errors.first() {
-            return Err(error_of(error, met.lock.start_ts));
+    fn on_secondaries(
+        &mut self,
+        mut holder: LockHolder,
+        primary: &Lock,
+        response: TxnResponse,
+    ) -> Result<Step> {
+        if let Some(error) = response.errors.first() {
+            return Err(to_client_error(error, holder.lock.start_ts));
         }
-        let Reply::Secondaries { locks, commit_ts } = answered.reply else {
-            return Err(surprise(&answered));
+        let Reply::Secondaries { locks, commit_ts } = response.reply else {
+            return Err(unexpected_reply(&response));
         };
         if commit_ts != TimeStamp::ZERO {
-            return Ok(self.end_all(met, primary, commit_ts));
+            return Ok(self.resolve_all(holder, primary, commit_ts));
         }
         if locks.len() < primary.secondaries.len() && !mutant!("client_commits_half_prewritten") {
             // At least one key is not prewritten, and the check has ensured that it never will be.
-            return Ok(self.end_all(met, primary, TimeStamp::ZERO));
+            return Ok(self.resolve_all(holder, primary, TimeStamp::ZERO));
         }
         if locks.iter().any(|lock| !lock.is_async) {
-            met.force_two_phases = true;
-            return Ok(self.ask(met));
+            holder.force_two_phases = true;
+            return Ok(self.check_status(holder));
         }
         let earliest = locks.iter().map(|lock| lock.min_commit_ts).max().unwrap_or_default();
-        Ok(self.end_all(met, primary, earliest.max(primary.min_commit_ts)))
+        Ok(self.resolve_all(holder, primary, earliest.max(primary.min_commit_ts)))
     }
 
     /// Commits or rolls back all keys of an async commit.
-    fn end_all(&mut self, met: Met, primary: &Lock, commit_ts: TimeStamp) -> Step {
+    fn resolve_all(&mut self, holder: LockHolder, primary: &Lock, commit_ts: TimeStamp) -> Step {
         let mut keys = primary.secondaries.clone();
         keys.push(primary.key.clone());
-        keys.extend(met.keys);
+        keys.extend(holder.keys);
         keys.sort_unstable();
         keys.dedup();
-        self.end(met.lock.start_ts, keys, commit_ts)
+        self.resolve(holder.lock.start_ts, keys, commit_ts)
     }
 
-    fn end(&mut self, start_ts: TimeStamp, keys: Vec<Bytes>, commit_ts: TimeStamp) -> Step {
+    fn resolve(&mut self, start_ts: TimeStamp, keys: Vec<Bytes>, commit_ts: TimeStamp) -> Step {
         self.decision = Some(commit_ts);
-        self.state = State::Ending;
+        self.state = State::Resolving;
         Step::Run(Command::Resolve { keys, start_ts, commit_ts })
     }
 
     /// Releases the transaction's pessimistic locks.
-    fn unlock(&mut self, met: Met) -> Step {
-        self.state = State::Ending;
-        let for_update_ts = match met.lock.for_update_ts {
+    fn unlock(&mut self, holder: LockHolder) -> Step {
+        self.state = State::Resolving;
+        let for_update_ts = match holder.lock.for_update_ts {
             TimeStamp::ZERO => TimeStamp::MAX,
             ts => ts,
         };
-        Step::Run(Command::Unlock { keys: met.keys, start_ts: met.lock.start_ts, for_update_ts })
+        Step::Run(Command::Unlock {
+            keys: holder.keys,
+            start_ts: holder.lock.start_ts,
+            for_update_ts,
+        })
     }
 
     /// Records that the transaction is still live, and moves on to the next one.
-    fn let_live(&mut self, met: &Met, left: Duration) -> Result<Step> {
-        let error = Error::Locked { lock_ts: met.lock.start_ts, key: met.lock.key.clone() };
+    fn record_live(&mut self, holder: &LockHolder, remaining_ttl: Duration) -> Result<Step> {
+        let error = Error::Locked { lock_ts: holder.lock.start_ts, key: holder.lock.key.clone() };
         self.resolved.alive = Some(match self.resolved.alive.take() {
-            Some((first, shortest)) => (first, shortest.min(left)),
-            None => (error, left),
+            Some((first, shortest)) => (first, shortest.min(remaining_ttl)),
+            None => (error, remaining_ttl),
         });
         self.next()
     }
 
     /// Returns the remaining TTL of a transaction. Stores compare whole milliseconds, so a lock
     /// expires one millisecond after its TTL.
-    fn left(&self, start_ts: TimeStamp, ttl_ms: u64) -> Duration {
+    fn remaining_ttl(&self, start_ts: TimeStamp, ttl_ms: u64) -> Duration {
         let end = start_ts.physical_ms().saturating_add(ttl_ms).saturating_add(1);
         Duration::from_millis(end.saturating_sub(self.now_ts.physical_ms()))
     }

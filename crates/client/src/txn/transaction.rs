@@ -15,7 +15,7 @@ use super::{
     HeartBeat,
     command::{Command, CommitMode, Mutation, Op},
     commit,
-    lock::{self, Locked, Wish},
+    lock::{self, LockIntent, Locked},
     read,
 };
 use crate::{
@@ -133,8 +133,8 @@ impl Transaction {
         unknown.sort_unstable();
         unknown.dedup();
         let at = read::at(self.start_ts);
-        let ask = (!unknown.is_empty()).then_some(Command::BatchGet { keys: unknown, at });
-        (known, ask)
+        let command = (!unknown.is_empty()).then_some(Command::BatchGet { keys: unknown, at });
+        (known, command)
     }
 
     /// Returns the command that scans the snapshot. Pass its result to [`Transaction::merge_scan`].
@@ -146,8 +146,8 @@ impl Transaction {
         direction: Direction,
         keys_only: bool,
     ) -> Command {
-        let is_gone = |entry: &Entry| matches!(entry, Entry::Delete | Entry::CheckNotExists);
-        let hidden = self.in_range(range).filter(|(_, entry)| is_gone(entry)).count();
+        let is_deleted = |entry: &Entry| matches!(entry, Entry::Delete | Entry::CheckNotExists);
+        let hidden = self.in_range(range).filter(|(_, entry)| is_deleted(entry)).count();
         Command::Scan {
             range: range.clone(),
             limit: limit.saturating_add(hidden),
@@ -159,7 +159,7 @@ impl Transaction {
 
     /// Overlays the write buffer on `pairs`, the result of the command from [`Transaction::scan`],
     /// and applies `limit`.
-    pub fn lay_over(
+    pub fn merge_scan(
         &self,
         pairs: Vec<Pair>,
         range: &KeyRange,
@@ -186,6 +186,19 @@ impl Transaction {
             Direction::Forward => pairs.take(limit).collect(),
             Direction::Reverse => pairs.rev().take(limit).collect(),
         }
+    }
+
+    /// The former name of [`Self::merge_scan`].
+    #[deprecated(note = "renamed to `merge_scan`")]
+    pub fn lay_over(
+        &self,
+        pairs: Vec<Pair>,
+        range: &KeyRange,
+        limit: usize,
+        direction: Direction,
+        keys_only: bool,
+    ) -> Vec<Pair> {
+        self.merge_scan(pairs, range, limit, direction, keys_only)
     }
 
     fn in_range(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &Entry)> {
@@ -232,10 +245,16 @@ impl Transaction {
 
     /// Buffers lock mutations, so that the commit fails if another transaction writes one of
     /// `keys`. A pessimistic transaction acquires pessimistic locks instead.
-    pub fn touch(&mut self, keys: impl IntoIterator<Item = Bytes>) {
+    pub fn lock_at_commit(&mut self, keys: impl IntoIterator<Item = Bytes>) {
         for key in keys {
             self.buffer.entry(key).or_insert(Entry::Lock);
         }
+    }
+
+    /// The former name of [`Self::lock_at_commit`].
+    #[deprecated(note = "renamed to `lock_at_commit`")]
+    pub fn touch(&mut self, keys: impl IntoIterator<Item = Bytes>) {
+        self.lock_at_commit(keys)
     }
 
     /// Returns the value of a key that was written, or locked and read. `None` means that the key
@@ -249,11 +268,11 @@ impl Transaction {
     pub fn lock_plan(
         &self,
         keys: impl IntoIterator<Item = Bytes>,
-        wish: Wish,
+        intent: LockIntent,
     ) -> Option<lock::Plan> {
         let is_missing = |key: &Bytes| match self.locked.get(key) {
             None => true,
-            Some(value) => wish != Wish::Nothing && value.is_none(),
+            Some(value) => intent != LockIntent::Nothing && value.is_none(),
         };
         let mut keys: Vec<Bytes> = keys.into_iter().filter(is_missing).collect();
         keys.sort_unstable();
@@ -262,7 +281,7 @@ impl Transaction {
         let held = keys.iter().filter(|key| self.locked.contains_key(*key)).cloned().collect();
         Some(lock::Plan {
             held,
-            wish,
+            wish: intent,
             primary: self.primary.clone().unwrap_or(first),
             start_ts: self.start_ts,
             began: self.began,
@@ -281,7 +300,7 @@ impl Transaction {
         for key in plan.keys {
             let value = values.remove(&key);
             let known = self.locked.entry(key).or_default();
-            if plan.wish != Wish::Nothing {
+            if plan.wish != LockIntent::Nothing {
                 *known = Some(value);
             }
         }

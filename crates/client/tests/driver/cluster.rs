@@ -34,13 +34,13 @@ use types::{ApiMode, Bytes, KeyMode};
 pub(crate) const CLUSTER_ID: u64 = 77;
 
 /// Returns an address that refuses connections. Port 1 is privileged and unused.
-pub(crate) fn nobody() -> String {
+pub(crate) fn closed_address() -> String {
     "127.0.0.1:1".to_owned()
 }
 
 /// Returns an address at which connection attempts hang, as if the host were down. This works by
 /// filling a listener's backlog.
-pub(crate) async fn off() -> (String, (TcpListener, Vec<TcpStream>)) {
+pub(crate) async fn blackhole_address() -> (String, (TcpListener, Vec<TcpStream>)) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(0).unwrap();
@@ -56,11 +56,11 @@ pub(crate) async fn off() -> (String, (TcpListener, Vec<TcpStream>)) {
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
     /// The request is executed, but the store returns this error status.
-    AfterWork(Status),
+    ErrorAfterExecute(Status),
     /// The request is rejected with this error string.
     Text(String),
     /// The store never responds.
-    Silence,
+    Hang,
 }
 
 #[derive(Default)]
@@ -95,7 +95,8 @@ impl Cluster {
         let world = Shared::default();
         let timestamp_requests = Arc::new(AtomicU64::new(0));
         let listen = || {
-            let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a free port");
+            let listener =
+                std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a free port");
             listener.set_nonblocking(true).expect("failed to make the listener non-blocking");
             let address = listener.local_addr().expect("failed to get the listener's address");
             (listener, address)
@@ -153,7 +154,7 @@ impl Cluster {
         world.regions.push((right, store));
     }
 
-    pub(crate) fn lead(&self, key: &str, store: u64) {
+    pub(crate) fn set_leader(&self, key: &str, store: u64) {
         let mut world = self.world();
         let at = world
             .regions
@@ -229,9 +230,7 @@ impl Drop for Cluster {
 
 /// Shuts down a server's runtime, and waits until its port and connections are closed.
 async fn kill(runtime: Option<Runtime>) {
-    tokio::task::spawn_blocking(move || drop(runtime))
-        .await
-        .expect("runtime shutdown panicked");
+    tokio::task::spawn_blocking(move || drop(runtime)).await.expect("runtime shutdown panicked");
 }
 
 fn serve(listener: std::net::TcpListener, router: tonic::transport::server::Router) -> Runtime {
@@ -241,7 +240,8 @@ fn serve(listener: std::net::TcpListener, router: tonic::transport::server::Rout
         .build()
         .expect("failed to build the runtime");
     runtime.spawn(async move {
-        let listener = TcpListener::from_std(listener).expect("failed to register the listener with tokio");
+        let listener =
+            TcpListener::from_std(listener).expect("failed to register the listener with tokio");
         router
             .serve_with_incoming(TcpListenerStream::new(listener))
             .await
@@ -291,13 +291,13 @@ impl Scheduler {
     }
 }
 
-type Answered<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 impl Pd for Scheduler {
     async fn get_members(
         &self,
         _: Request<pdpb::GetMembersRequest>,
-    ) -> Answered<pdpb::GetMembersResponse> {
+    ) -> RpcResult<pdpb::GetMembersResponse> {
         let urls = self.world.lock().unwrap().schedulers.clone();
         let member = |(id, url): (usize, String)| pdpb::Member {
             name: format!("pd-{id}"),
@@ -318,7 +318,7 @@ impl Pd for Scheduler {
     async fn get_region(
         &self,
         request: Request<pdpb::GetRegionRequest>,
-    ) -> Answered<pdpb::GetRegionResponse> {
+    ) -> RpcResult<pdpb::GetRegionResponse> {
         let request = request.into_inner();
         Scheduler::check(request.header.as_ref())?;
         let header = self.header();
@@ -330,7 +330,7 @@ impl Pd for Scheduler {
     async fn get_prev_region(
         &self,
         request: Request<pdpb::GetRegionRequest>,
-    ) -> Answered<pdpb::GetRegionResponse> {
+    ) -> RpcResult<pdpb::GetRegionResponse> {
         let request = request.into_inner();
         let header = self.header();
         let world = self.world.lock().unwrap();
@@ -345,7 +345,7 @@ impl Pd for Scheduler {
     async fn scan_regions(
         &self,
         _: Request<pdpb::ScanRegionsRequest>,
-    ) -> Answered<pdpb::ScanRegionsResponse> {
+    ) -> RpcResult<pdpb::ScanRegionsResponse> {
         let header = self.header();
         let world = self.world.lock().unwrap();
         let regions = world.regions.iter().map(|(region, leader)| pdpb::Region {
@@ -363,7 +363,7 @@ impl Pd for Scheduler {
     async fn get_store(
         &self,
         request: Request<pdpb::GetStoreRequest>,
-    ) -> Answered<pdpb::GetStoreResponse> {
+    ) -> RpcResult<pdpb::GetStoreResponse> {
         let id = request.into_inner().store_id;
         let header = self.header();
         let address = self.world.lock().unwrap().stores.get(&id).cloned();
@@ -377,7 +377,7 @@ impl Pd for Scheduler {
     async fn get_all_stores(
         &self,
         _: Request<pdpb::GetAllStoresRequest>,
-    ) -> Answered<pdpb::GetAllStoresResponse> {
+    ) -> RpcResult<pdpb::GetAllStoresResponse> {
         let header = self.header();
         let stores = self.world.lock().unwrap().stores.clone();
         let store = |(id, address)| metapb::Store { id, address, ..Default::default() };
@@ -390,7 +390,7 @@ impl Pd for Scheduler {
     async fn get_cluster_config(
         &self,
         _: Request<pdpb::GetClusterConfigRequest>,
-    ) -> Answered<pdpb::GetClusterConfigResponse> {
+    ) -> RpcResult<pdpb::GetClusterConfigResponse> {
         let cluster = Some(metapb::Cluster { id: CLUSTER_ID, max_peer_count: 3 });
         Ok(Response::new(pdpb::GetClusterConfigResponse { header: self.header(), cluster }))
     }
@@ -398,11 +398,11 @@ impl Pd for Scheduler {
     async fn tso(
         &self,
         request: Request<tonic::Streaming<pdpb::TsoRequest>>,
-    ) -> Answered<tonic::codegen::BoxStream<pdpb::TsoResponse>> {
+    ) -> RpcResult<tonic::codegen::BoxStream<pdpb::TsoResponse>> {
         let (world, requests) = (self.world.clone(), self.timestamp_requests.clone());
         let (alive, mut broken) = tokio::sync::watch::channel(());
         world.lock().unwrap().streams.push(alive);
-        let answers = request.into_inner().map(move |request| {
+        let responses = request.into_inner().map(move |request| {
             let request = request?;
             Scheduler::check(request.header.as_ref())?;
             requests.fetch_add(1, Ordering::Relaxed);
@@ -414,7 +414,7 @@ impl Pd for Scheduler {
         });
         // The stream ends when the test drops the sender.
         let until = async move { while broken.changed().await.is_ok() {} };
-        Ok(Response::new(Box::pin(futures_util::StreamExt::take_until(answers, Box::pin(until)))))
+        Ok(Response::new(Box::pin(futures_util::StreamExt::take_until(responses, Box::pin(until)))))
     }
 }
 
@@ -422,7 +422,7 @@ impl Placement for Scheduler {
     async fn get_cluster_state(
         &self,
         _: Request<internal::GetClusterStateRequest>,
-    ) -> Answered<internal::GetClusterStateResponse> {
+    ) -> RpcResult<internal::GetClusterStateResponse> {
         let Some((api_mode, key_mode)) = self.world.lock().unwrap().state else {
             return Err(Status::unimplemented("PD does not implement GetClusterState"));
         };
@@ -498,9 +498,9 @@ impl Store {
         }
         Ok(match world.faults.pop_front() {
             None => Admitted::Work(world, None),
-            Some(Fault::AfterWork(status)) => Admitted::Work(world, Some(status)),
+            Some(Fault::ErrorAfterExecute(status)) => Admitted::Work(world, Some(status)),
             Some(Fault::Text(text)) => Admitted::Text(text),
-            Some(Fault::Silence) => return Err(Status::cancelled("injected hang")),
+            Some(Fault::Hang) => return Err(Status::cancelled("injected hang")),
         })
     }
 }
@@ -577,8 +577,8 @@ impl Tikv for Store {
     async fn batch_commands(
         &self,
         request: Request<tonic::Streaming<proto::Batch>>,
-    ) -> Answered<tonic::codegen::BoxStream<BatchCommandsResponse>> {
-        let (answers, outgoing) = tokio::sync::mpsc::channel(1);
+    ) -> RpcResult<tonic::codegen::BoxStream<BatchCommandsResponse>> {
+        let (responses, outgoing) = tokio::sync::mpsc::channel(1);
         let store = self.clone();
         tokio::spawn(async move {
             let mut messages = request.into_inner();
@@ -592,8 +592,8 @@ impl Tikv for Store {
                             request_ids: vec![id],
                             ..Default::default()
                         });
-                    let is_over = answer.is_err();
-                    if answers.send(answer).await.is_err() || is_over {
+                    let is_broken = answer.is_err();
+                    if responses.send(answer).await.is_err() || is_broken {
                         return;
                     }
                 }
@@ -602,7 +602,7 @@ impl Tikv for Store {
         Ok(Response::new(Box::pin(tokio_stream::wrappers::ReceiverStream::new(outgoing))))
     }
 
-    async fn raw_get(&self, request: Request<pb::RawGetRequest>) -> Answered<pb::RawGetResponse> {
+    async fn raw_get(&self, request: Request<pb::RawGetRequest>) -> RpcResult<pb::RawGetResponse> {
         handle!(self, request, RawGetResponse { error }, |world| {
             match world.data.get(&(request.cf.clone(), request.key.clone())) {
                 Some((value, _)) => {
@@ -616,7 +616,7 @@ impl Tikv for Store {
     async fn raw_batch_get(
         &self,
         request: Request<pb::RawBatchGetRequest>,
-    ) -> Answered<pb::RawBatchGetResponse> {
+    ) -> RpcResult<pb::RawBatchGetResponse> {
         handle!(self, request, RawBatchGetResponse {}, |world| {
             let found = |key: &Bytes| {
                 Some(pair(key, &world.data.get(&(request.cf.clone(), key.clone()))?.0))
@@ -628,7 +628,7 @@ impl Tikv for Store {
         })
     }
 
-    async fn raw_put(&self, request: Request<pb::RawPutRequest>) -> Answered<pb::RawPutResponse> {
+    async fn raw_put(&self, request: Request<pb::RawPutRequest>) -> RpcResult<pb::RawPutResponse> {
         handle!(self, request, RawPutResponse { error }, |world| {
             world.data.insert((request.cf, request.key), (request.value, request.ttl));
             pb::RawPutResponse::default()
@@ -638,7 +638,7 @@ impl Tikv for Store {
     async fn raw_batch_put(
         &self,
         request: Request<pb::RawBatchPutRequest>,
-    ) -> Answered<pb::RawBatchPutResponse> {
+    ) -> RpcResult<pb::RawBatchPutResponse> {
         handle!(self, request, RawBatchPutResponse { error }, |world| {
             let ttl = request.ttls.first().copied().unwrap_or(0);
             let entries = request
@@ -653,7 +653,7 @@ impl Tikv for Store {
     async fn raw_delete(
         &self,
         request: Request<pb::RawDeleteRequest>,
-    ) -> Answered<pb::RawDeleteResponse> {
+    ) -> RpcResult<pb::RawDeleteResponse> {
         handle!(self, request, RawDeleteResponse { error }, |world| {
             world.data.remove(&(request.cf, request.key));
             pb::RawDeleteResponse::default()
@@ -663,7 +663,7 @@ impl Tikv for Store {
     async fn raw_batch_delete(
         &self,
         request: Request<pb::RawBatchDeleteRequest>,
-    ) -> Answered<pb::RawBatchDeleteResponse> {
+    ) -> RpcResult<pb::RawBatchDeleteResponse> {
         handle!(self, request, RawBatchDeleteResponse { error }, |world| {
             for key in request.keys {
                 world.data.remove(&(request.cf.clone(), key));
@@ -675,7 +675,7 @@ impl Tikv for Store {
     async fn raw_delete_range(
         &self,
         request: Request<pb::RawDeleteRangeRequest>,
-    ) -> Answered<pb::RawDeleteRangeResponse> {
+    ) -> RpcResult<pb::RawDeleteRangeResponse> {
         handle!(self, request, RawDeleteRangeResponse { error }, |world| {
             let inside = |key: &Bytes| {
                 request.start_key <= *key && (request.end_key.is_empty() || *key < request.end_key)
@@ -688,7 +688,7 @@ impl Tikv for Store {
     async fn raw_scan(
         &self,
         request: Request<pb::RawScanRequest>,
-    ) -> Answered<pb::RawScanResponse> {
+    ) -> RpcResult<pb::RawScanResponse> {
         handle!(self, request, RawScanResponse {}, |world| {
             let (low, high) = match request.reverse {
                 false => (request.start_key, request.end_key),
@@ -715,7 +715,7 @@ impl Tikv for Store {
     async fn raw_get_key_ttl(
         &self,
         request: Request<pb::RawGetKeyTtlRequest>,
-    ) -> Answered<pb::RawGetKeyTtlResponse> {
+    ) -> RpcResult<pb::RawGetKeyTtlResponse> {
         handle!(self, request, RawGetKeyTtlResponse { error }, |world| {
             match world.data.get(&(request.cf, request.key)) {
                 Some((_, ttl)) => pb::RawGetKeyTtlResponse { ttl: *ttl, ..Default::default() },
@@ -727,7 +727,7 @@ impl Tikv for Store {
     async fn raw_compare_and_swap(
         &self,
         request: Request<pb::RawCasRequest>,
-    ) -> Answered<pb::RawCasResponse> {
+    ) -> RpcResult<pb::RawCasResponse> {
         handle!(self, request, RawCasResponse { error }, |world| {
             let at = (request.cf, request.key);
             let previous = world.data.get(&at).map(|(value, _)| value.clone());
@@ -750,7 +750,7 @@ impl Tikv for Store {
     async fn raw_checksum(
         &self,
         request: Request<pb::RawChecksumRequest>,
-    ) -> Answered<pb::RawChecksumResponse> {
+    ) -> RpcResult<pb::RawChecksumResponse> {
         handle!(self, request, RawChecksumResponse { error }, |world| {
             let range = request.ranges[0].clone();
             let inside = |key: &Bytes| {

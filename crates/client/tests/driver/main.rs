@@ -21,7 +21,7 @@ fn options() -> Options {
 }
 
 /// Returns options with short timeouts, for tests of persistent failures.
-fn impatient() -> Options {
+fn short_timeouts() -> Options {
     let call = CallOptions {
         timeout: Duration::from_millis(300),
         attempt: Duration::from_millis(100),
@@ -35,12 +35,12 @@ fn keys(pairs: &[Pair]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn every_operation_makes_its_way_over_regions_and_stores() {
+async fn raw_operations_work_across_regions_and_stores() {
     every_operation(options()).await;
 }
 
 #[tokio::test]
-async fn every_operation_makes_its_way_in_messages_of_commands() {
+async fn raw_operations_work_with_batch_commands() {
     every_operation(Options { batch: Some(8), ..options() }).await;
 }
 
@@ -54,7 +54,11 @@ async fn every_operation(options: Options) {
     raw.put("a", "1").await.unwrap();
     raw.put("z", "").await.unwrap();
     assert_eq!(raw.get("a").await, Ok(Some("1".into())));
-    assert_eq!(raw.get("z").await, Ok(Some(Bytes::new())), "an empty value must differ from a missing key");
+    assert_eq!(
+        raw.get("z").await,
+        Ok(Some(Bytes::new())),
+        "an empty value must differ from a missing key"
+    );
     assert_eq!(raw.get("b").await, Ok(None));
 
     raw.batch_put(["b", "n", "o"].map(|key| Pair::new(key, key)), None).await.unwrap();
@@ -94,7 +98,7 @@ async fn every_operation(options: Options) {
 }
 
 #[tokio::test]
-async fn the_api_mode_comes_from_the_cluster() {
+async fn api_mode_is_fetched_from_cluster() {
     let cluster = Cluster::start(1, 1);
     cluster.set_state(Some((ApiMode::V2, KeyMode::Raw)));
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
@@ -109,15 +113,15 @@ async fn the_api_mode_comes_from_the_cluster() {
     cluster.set_state(None);
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
     assert_eq!(client.layout(), KeyLayout::RawV1);
-    let told = Options { api_mode: Some(ApiMode::V2), ..options() };
+    let configured = Options { api_mode: Some(ApiMode::V2), ..options() };
     assert_eq!(
-        Client::connect(cluster.endpoints(), told).await.unwrap().raw().get("a").await,
+        Client::connect(cluster.endpoints(), configured).await.unwrap().raw().get("a").await,
         Ok(Some("1".into()))
     );
 }
 
 #[tokio::test]
-async fn large_values_travel() {
+async fn large_values_round_trip() {
     let cluster = Cluster::start(1, 1);
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
     // The value exceeds gRPC's default message limit of 4 MiB.
@@ -127,24 +131,24 @@ async fn large_values_travel() {
 }
 
 #[tokio::test]
-async fn a_write_without_an_answer_is_undetermined_only_if_it_may_not_happen_twice() {
+async fn lost_write_response_is_undetermined_unless_retryable() {
     let cluster = Cluster::start(1, 1);
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
     let raw = client.raw();
-    cluster.fail_next(Fault::AfterWork(Status::unavailable("connection reset")));
+    cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("connection reset")));
     raw.put("a", "1").await.unwrap();
 
-    cluster.fail_next(Fault::AfterWork(Status::unavailable("connection reset")));
+    cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("connection reset")));
     let error = raw.compare_and_swap("b", None, Some("1".into()), None).await.unwrap_err();
     assert_eq!((error.kind(), error.code()), (Kind::Undetermined, Code::Undetermined));
     assert_eq!(raw.get("b").await, Ok(Some("1".into())));
 
-    cluster.fail_next(Fault::AfterWork(Status::unavailable("connection reset")));
+    cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("connection reset")));
     let strict = raw.clone().with_ambiguous_writes(AmbiguousWrites::Report);
     assert_eq!(strict.put("a", "2").await.unwrap_err().kind(), Kind::Undetermined);
 
     // An explicit undetermined error from the store is not retried, even for a put.
-    cluster.fail_next(Fault::AfterWork(Status::unavailable(
+    cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable(
         "leadership was lost [TK5009]; try: read the key",
     )));
     let error = raw.put("a", "3").await.unwrap_err();
@@ -152,7 +156,7 @@ async fn a_write_without_an_answer_is_undetermined_only_if_it_may_not_happen_twi
 }
 
 #[tokio::test]
-async fn requests_at_once_share_messages_and_a_broken_stream_is_opened_again() {
+async fn concurrent_requests_are_batched_and_stream_reopens() {
     let cluster = Cluster::start(1, 1);
     let options = Options { batch: Some(64), connections_per_store: 1, ..options() };
     let client = Client::connect(cluster.endpoints(), options).await.unwrap();
@@ -174,18 +178,18 @@ async fn requests_at_once_share_messages_and_a_broken_stream_is_opened_again() {
 
     // Commands in flight on a broken stream are retried by default, and reported as undetermined in
     // `Report` mode.
-    cluster.fail_next(Fault::AfterWork(Status::unavailable("the stream broke")));
+    cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("the stream broke")));
     assert!(put_many().await.iter().all(Result::is_ok));
-    cluster.fail_next(Fault::AfterWork(Status::unavailable("the stream broke")));
+    cluster.fail_next(Fault::ErrorAfterExecute(Status::unavailable("the stream broke")));
     let strict = client.raw().with_ambiguous_writes(AmbiguousWrites::Report);
     assert_eq!(strict.put("a", "2").await.unwrap_err().kind(), Kind::Undetermined);
     cluster.kill_store(1).await;
-    let gone = client.raw().with_timeout(Duration::from_millis(300)).get("a").await.unwrap_err();
-    assert_eq!(gone.code(), Code::StoreUnreachable);
+    let error = client.raw().with_timeout(Duration::from_millis(300)).get("a").await.unwrap_err();
+    assert_eq!(error.code(), Code::StoreUnreachable);
 }
 
 #[tokio::test]
-async fn refusals_keep_the_code_of_the_store() {
+async fn rejections_keep_store_error_code() {
     let cluster = Cluster::start(1, 1);
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
     cluster.fail_next(Fault::Text(
@@ -196,15 +200,15 @@ async fn refusals_keep_the_code_of_the_store() {
         (error.code(), error.to_string().as_str()),
         (Code::KeyModeConflict, "this cluster holds transactional data")
     );
-    cluster.fail_next(Fault::AfterWork(Status::unimplemented("")));
+    cluster.fail_next(Fault::ErrorAfterExecute(Status::unimplemented("")));
     assert_eq!(client.raw().get("a").await.unwrap_err().code(), Code::Unsupported);
 }
 
 #[tokio::test]
-async fn a_store_that_is_not_there_is_named() {
+async fn unreachable_store_error_includes_address() {
     let cluster = Cluster::start(1, 1);
-    cluster.move_store(1, cluster::nobody());
-    let client = Client::connect(cluster.endpoints(), impatient()).await.unwrap();
+    cluster.move_store(1, cluster::closed_address());
+    let client = Client::connect(cluster.endpoints(), short_timeouts()).await.unwrap();
     let error = client.raw().compare_and_swap("a", None, Some("1".into()), None).await.unwrap_err();
     assert_eq!(
         (error.kind(), error.code()),
@@ -213,20 +217,23 @@ async fn a_store_that_is_not_there_is_named() {
     );
     let text = error.to_string();
     assert!(
-        text.contains(&format!("first error: store 1 at {} is unreachable: connection refused", cluster::nobody())),
+        text.contains(&format!(
+            "first error: store 1 at {} is unreachable: connection refused",
+            cluster::closed_address()
+        )),
         "{text}"
     );
 }
 
 #[tokio::test]
-async fn a_silent_store_is_left_after_its_time() {
+async fn unresponsive_store_hits_attempt_timeout() {
     let cluster = Cluster::start(1, 1);
     let call = CallOptions { attempt: Duration::from_millis(500), ..CallOptions::default() };
     let client = Client::connect(cluster.endpoints(), Options { call, ..options() }).await.unwrap();
     client.raw().put("a", "1").await.unwrap();
-    cluster.fail_next(Fault::Silence);
+    cluster.fail_next(Fault::Hang);
     assert_eq!(client.raw().get("a").await, Ok(Some("1".into())), "the retry must succeed");
-    cluster.fail_next(Fault::Silence);
+    cluster.fail_next(Fault::Hang);
     let error = client.raw().compare_and_swap("a", None, None, None).await.unwrap_err();
     assert_eq!(error.code(), Code::Undetermined);
     assert!(error.to_string().contains("timed out after 500ms"), "{error}");
@@ -242,7 +249,7 @@ async fn put_without_leader(leader: String, options: Options) {
         while cluster.requests_to(2) == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        cluster.lead("a", 2);
+        cluster.set_leader("a", 2);
     };
     let raw = client.raw();
     let (put, ()) = tokio::join!(raw.put("a", "1"), election);
@@ -250,40 +257,40 @@ async fn put_without_leader(leader: String, options: Options) {
 }
 
 #[tokio::test]
-async fn a_machine_that_is_gone_without_a_word_is_left_before_its_time() {
-    let for_ever = Duration::from_secs(600);
-    let call = CallOptions { attempt: for_ever, ..CallOptions::default() };
-    let options = |batch| Options { call, connect_timeout: for_ever, batch, ..options() };
-    let (off, _queue) = cluster::off().await;
+async fn dead_host_fails_over_before_connect_timeout() {
+    let long_timeout = Duration::from_secs(600);
+    let call = CallOptions { attempt: long_timeout, ..CallOptions::default() };
+    let options = |batch| Options { call, connect_timeout: long_timeout, batch, ..options() };
+    let (address, _queue) = cluster::blackhole_address().await;
     tokio::join!(
-        put_without_leader(off.clone(), options(None)),
-        put_without_leader(off, options(Some(8))),
+        put_without_leader(address.clone(), options(None)),
+        put_without_leader(address, options(Some(8))),
     );
 }
 
 #[tokio::test]
-async fn leaders_are_followed_to_the_store_that_took_over() {
+async fn requests_fail_over_to_new_leader() {
     let cluster = Cluster::start(1, 2);
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
     client.raw().put("a", "1").await.unwrap();
-    cluster.lead("a", 2);
+    cluster.set_leader("a", 2);
     cluster.kill_store(1).await;
     assert_eq!(client.raw().get("a").await, Ok(Some("1".into())));
     assert!(cluster.requests_to(2) > 0);
 }
 
 #[tokio::test]
-async fn one_scheduler_that_answers_is_enough() {
+async fn one_live_scheduler_member_is_enough() {
     let mut cluster = Cluster::start(2, 1);
-    let mut endpoints = vec![cluster::nobody()];
+    let mut endpoints = vec![cluster::closed_address()];
     endpoints.extend(cluster.endpoints());
     let client = Client::connect(&endpoints, options()).await.unwrap();
     client.raw().put("a", "1").await.unwrap();
     client.timestamp().await.unwrap();
 
-    let given = Client::connect([&endpoints[1]], options()).await.unwrap();
+    let single_endpoint = Client::connect([&endpoints[1]], options()).await.unwrap();
     cluster.kill_scheduler(0).await;
-    for client in [client, given] {
+    for client in [client, single_endpoint] {
         // The second client was given one endpoint, and must have discovered the other member
         // through `GetMembers`.
         assert_eq!(client.members().await.unwrap().len(), 2);
@@ -300,14 +307,14 @@ async fn one_scheduler_that_answers_is_enough() {
 }
 
 #[tokio::test]
-async fn something_else_behind_the_address_is_said() {
+async fn non_grpc_server_is_reported() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         let mut open = Vec::new();
         while let Ok((mut stream, _)) = listener.accept().await {
-            let answer = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n";
-            let _ = tokio::io::AsyncWriteExt::write_all(&mut stream, answer).await;
+            let response = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n";
+            let _ = tokio::io::AsyncWriteExt::write_all(&mut stream, response).await;
             open.push(stream);
         }
     });
@@ -316,16 +323,16 @@ async fn something_else_behind_the_address_is_said() {
 }
 
 #[tokio::test]
-async fn a_cluster_without_stores_says_so() {
+async fn cluster_without_stores_is_not_bootstrapped() {
     let cluster = Cluster::start(1, 0);
-    let client = Client::connect(cluster.endpoints(), impatient()).await.unwrap();
+    let client = Client::connect(cluster.endpoints(), short_timeouts()).await.unwrap();
     let error = client.raw().get("a").await.unwrap_err();
     assert_eq!(error.code(), Code::NotBootstrapped);
     assert_eq!(client.stores().await.unwrap_err().code(), Code::NotBootstrapped);
 }
 
 #[tokio::test]
-async fn timestamps_are_distinct_and_share_requests() {
+async fn timestamps_are_unique_and_batched() {
     let cluster = Cluster::start(1, 1);
     let client = Client::connect(cluster.endpoints(), options()).await.unwrap();
     let mut callers = Vec::new();
@@ -333,12 +340,12 @@ async fn timestamps_are_distinct_and_share_requests() {
         let client = client.clone();
         callers.push(tokio::spawn(async move { client.timestamp().await.unwrap() }));
     }
-    let mut drawn = BTreeSet::new();
+    let mut timestamps = BTreeSet::new();
     for caller in callers {
-        assert!(drawn.insert(caller.await.unwrap()), "duplicate timestamp");
+        assert!(timestamps.insert(caller.await.unwrap()), "duplicate timestamp");
     }
     let before = client.timestamp().await.unwrap();
-    assert!(drawn.last().unwrap() < &before && before < client.timestamp().await.unwrap());
+    assert!(timestamps.last().unwrap() < &before && before < client.timestamp().await.unwrap());
     let requests = cluster.timestamp_requests().load(Ordering::Relaxed);
     assert!(requests < 400, "{requests} requests for 502 timestamps");
 
@@ -348,7 +355,7 @@ async fn timestamps_are_distinct_and_share_requests() {
 }
 
 #[tokio::test]
-async fn the_scheduler_tells_what_status_shows() {
+async fn cluster_metadata_is_read_from_scheduler() {
     let cluster = Cluster::start(1, 2);
     cluster.split("m", 2);
     cluster.set_state(Some((ApiMode::V1, KeyMode::Txn)));

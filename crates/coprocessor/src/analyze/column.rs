@@ -64,7 +64,7 @@ impl Column {
 /// A reservoir sample, in which every offered value has the same probability of being chosen.
 #[derive(Debug)]
 struct Sample {
-    most: usize,
+    capacity: usize,
     offered: u64,
     /// The sampled values with their sequence numbers. An oversized value is stored as an empty
     /// placeholder.
@@ -73,20 +73,20 @@ struct Sample {
 }
 
 impl Sample {
-    fn new(most: usize) -> Sample {
-        Sample { most, offered: 0, chosen: Vec::new(), bytes: 0 }
+    fn new(capacity: usize) -> Sample {
+        Sample { capacity, offered: 0, chosen: Vec::new(), bytes: 0 }
     }
 
     fn offer(&mut self, value: &[u8], rng: &mut Rng) {
         self.offered += 1;
         let value = if value.len() <= SAMPLED_BYTES_MAX { value } else { &[] };
-        if self.chosen.len() < self.most {
+        if self.chosen.len() < self.capacity {
             self.bytes += value.len();
             self.chosen.push((self.offered, value.to_vec()));
             return;
         }
-        let place = usize::try_from(rng.u64(..self.offered)).unwrap_or(usize::MAX);
-        if let Some((number, chosen)) = self.chosen.get_mut(place) {
+        let slot = usize::try_from(rng.u64(..self.offered)).unwrap_or(usize::MAX);
+        if let Some((number, chosen)) = self.chosen.get_mut(slot) {
             self.bytes = self.bytes - chosen.len() + value.len();
             (*number, *chosen) = (self.offered, value.to_vec());
         }

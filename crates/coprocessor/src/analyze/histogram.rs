@@ -6,7 +6,7 @@ use proto::tipb;
 #[derive(Debug)]
 pub(super) struct Histogram {
     /// The maximum number of buckets.
-    most: usize,
+    max_buckets: usize,
     /// The number of values per bucket. When all buckets are full, adjacent pairs are merged and
     /// the depth doubles.
     depth: i64,
@@ -26,8 +26,8 @@ struct Bucket {
 
 impl Histogram {
     /// Creates an empty histogram. `max_buckets` must be at least 1.
-    pub(super) fn new(most: usize) -> Histogram {
-        Histogram { most, depth: 1, distinct: 0, buckets: Vec::new() }
+    pub(super) fn new(max_buckets: usize) -> Histogram {
+        Histogram { max_buckets, depth: 1, distinct: 0, buckets: Vec::new() }
     }
 
     /// Adds a value. Values must be inserted in ascending order.
@@ -38,11 +38,11 @@ impl Histogram {
             return;
         }
         self.distinct += 1;
-        while self.buckets.len() == self.most && !self.has_room() {
+        while self.buckets.len() == self.max_buckets && !self.last_bucket_has_space() {
             self.halve();
         }
         let count = self.buckets.last().map_or(0, |last| last.count) + 1;
-        if self.has_room()
+        if self.last_bucket_has_space()
             && let Some(last) = self.buckets.last_mut()
         {
             last.upper.clear();
@@ -55,7 +55,7 @@ impl Histogram {
     }
 
     /// Returns whether the last bucket can take another value.
-    fn has_room(&self) -> bool {
+    fn last_bucket_has_space(&self) -> bool {
         match &self.buckets[..] {
             [.., before, last] => last.count - before.count < self.depth,
             [last] => last.count < self.depth,

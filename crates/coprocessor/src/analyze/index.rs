@@ -29,8 +29,9 @@ impl IndexStatistics {
         start: &[u8],
         cx: &mut Context<'_>,
     ) -> Result<IndexStatistics> {
-        let (table, index) = key::index_of(start)
-            .map_err(|_| Error::Invalid("start key of the first range is not an index key".into()))?;
+        let (table, index) = key::index_of(start).map_err(|_| {
+            Error::Invalid("start key of the first range is not an index key".into())
+        })?;
         let (mut buckets, mut columns, mut depth, mut width) = (1, 1, 0, 0);
         let mut fields = Fields::of(request);
         while let Some((tag, field)) = fields.next()? {

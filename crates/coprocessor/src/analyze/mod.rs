@@ -27,7 +27,7 @@ use proto::tipb::AnalyzeType;
 use types::{Bytes, KeyRange};
 
 use crate::{
-    Allowance, Direction, Error, Result, Source,
+    Budget, Direction, Error, Result, Source,
     codec::DecodeError,
     context::{Context, Settings},
     plan::wire::{Field, Fields},
@@ -52,7 +52,7 @@ pub fn analyze(
     request: Bytes,
     ranges: &[KeyRange],
     source: &mut dyn Source,
-    allowance: &mut dyn Allowance,
+    budget: &mut dyn Budget,
 ) -> Result<Vec<u8>> {
     let start = match ranges {
         [first, ..] if !ranges.iter().any(KeyRange::is_empty) => &first.start,
@@ -68,7 +68,7 @@ pub fn analyze(
             _ => {}
         }
     }
-    let mut cx = Context::new(allowance, Settings::default());
+    let mut cx = Context::new(budget, Settings::default());
     match (AnalyzeType::try_from(tp), index, columns) {
         (Ok(AnalyzeType::TypeIndex), Some(index), _) => {
             let statistics = IndexStatistics::new(index, start, &mut cx)?;
@@ -80,9 +80,9 @@ pub fn analyze(
             let statistics = TableStatistics::new(columns, start, rng, &mut cx)?;
             scan(statistics, ranges, source, &mut cx)
         }
-        (Ok(AnalyzeType::TypeIndex | AnalyzeType::TypeColumn), ..) => {
-            Err(Error::Invalid("analyze request is missing the idx_req or col_req for its type".into()))
-        }
+        (Ok(AnalyzeType::TypeIndex | AnalyzeType::TypeColumn), ..) => Err(Error::Invalid(
+            "analyze request is missing the idx_req or col_req for its type".into(),
+        )),
         (Ok(other), ..) => Err(Error::Unsupported(format!("analyze type {}", other.as_str_name()))),
         (Err(_), ..) => Err(Error::Unsupported(format!("analyze type {tp}"))),
     }
@@ -113,30 +113,30 @@ fn scan<S: Statistics>(
     cx: &mut Context<'_>,
 ) -> Result<Vec<u8>> {
     /// The amount of work between budget checks, measured in bytes read plus counters updated.
-    const BATCH: usize = 1 << 20;
+    const WORK_PER_CHECK: usize = 1 << 20;
     /// The minimum work charged per pair or range, so that the budget is checked at least every
     /// 1,024 of them.
-    const STEP: usize = 1 << 10;
+    const MIN_WORK: usize = 1 << 10;
 
     let mut work = 0_usize;
-    let mut ask = |statistics: &S, cx: &mut Context<'_>, more: usize| {
-        work = work.saturating_add(STEP).saturating_add(more);
-        if work < BATCH {
+    let mut charge = |statistics: &S, cx: &mut Context<'_>, more: usize| {
+        work = work.saturating_add(MIN_WORK).saturating_add(more);
+        if work < WORK_PER_CHECK {
             return Ok(());
         }
         work = 0;
-        cx.count(statistics.memory())
+        cx.report_memory(statistics.memory())
     };
     for range in ranges {
         source.seek(range, Direction::Forward, !S::READS_VALUES)?;
         while let Some((key, value)) = source.next()? {
             statistics.insert(key, value, cx)?;
             let bytes = key.len() + value.len();
-            ask(&statistics, cx, bytes.saturating_add(statistics.counters()))?;
+            charge(&statistics, cx, bytes.saturating_add(statistics.counters()))?;
         }
-        ask(&statistics, cx, 0)?;
+        charge(&statistics, cx, 0)?;
     }
-    cx.count(statistics.memory())?;
+    cx.report_memory(statistics.memory())?;
     Ok(statistics.finish())
 }
 
@@ -145,10 +145,10 @@ fn corrupt(key: &[u8]) -> impl Fn(DecodeError) -> Error {
 }
 
 /// Parses the size field called `name`, which must be at least `min`.
-fn size(field: Field<'_>, least: usize, what: &str) -> Result<usize> {
+fn size(field: Field<'_>, min: usize, name: &str) -> Result<usize> {
     let size = field.number()? as i64;
-    let valid = usize::try_from(size).ok().filter(|size| least <= *size);
-    valid.ok_or_else(|| Error::Invalid(format!("{what} must be at least {least}, got {size}")))
+    let valid = usize::try_from(size).ok().filter(|size| min <= *size);
+    valid.ok_or_else(|| Error::Invalid(format!("{name} must be at least {min}, got {size}")))
 }
 
 /// Allocates a count-min sketch. Returns `None` if either dimension is zero, which means that no

@@ -9,27 +9,27 @@ pub(super) fn hash(bytes: &[u8]) -> (u64, u64) {
     let (mut h1, mut h2) = (0, 0);
     let (blocks, rest) = bytes.as_chunks::<16>();
     for block in blocks {
-        let (k1, k2) = mixed(block);
+        let (k1, k2) = mix_block(block);
         h1 = (h1 ^ k1).rotate_left(27).wrapping_add(h2).wrapping_mul(5).wrapping_add(0x52dc_e729);
         h2 = (h2 ^ k2).rotate_left(31).wrapping_add(h1).wrapping_mul(5).wrapping_add(0x3849_5ab5);
     }
     // Zero-padding the tail block does not affect the hash, because zeros mix to zero.
     let mut last = [0; 16];
     last[..rest.len()].copy_from_slice(rest);
-    let (k1, k2) = mixed(&last);
+    let (k1, k2) = mix_block(&last);
     let len = bytes.len() as u64;
     h1 ^= k1 ^ len;
     h2 ^= k2 ^ len;
 
     h1 = h1.wrapping_add(h2);
     h2 = h2.wrapping_add(h1);
-    h1 = finished(h1);
-    h2 = finished(h2);
+    h1 = fmix64(h1);
+    h2 = fmix64(h2);
     h1 = h1.wrapping_add(h2);
     (h1, h2.wrapping_add(h1))
 }
 
-fn mixed(block: &[u8; 16]) -> (u64, u64) {
+fn mix_block(block: &[u8; 16]) -> (u64, u64) {
     let both = u128::from_le_bytes(*block);
     let (k1, k2) = (both as u64, (both >> 64) as u64);
     let k1 = k1.wrapping_mul(C1).rotate_left(31).wrapping_mul(C2);
@@ -37,7 +37,7 @@ fn mixed(block: &[u8; 16]) -> (u64, u64) {
     (k1, k2)
 }
 
-fn finished(mut half: u64) -> u64 {
+fn fmix64(mut half: u64) -> u64 {
     half = (half ^ half >> 33).wrapping_mul(0xff51_afd7_ed55_8ccd);
     half = (half ^ half >> 33).wrapping_mul(0xc4ce_b9fe_1a85_ec53);
     half ^ half >> 33
@@ -48,7 +48,7 @@ mod tests {
     use super::hash;
 
     #[test]
-    fn hashes_are_those_of_tinysql() {
+    fn hashes_match_tinysql() {
         let bytes: Vec<u8> = (0..40_u8).map(|at| at.wrapping_mul(37).wrapping_add(11)).collect();
         for (len, high, low) in [
             (0, 0x0000_0000_0000_0000, 0x0000_0000_0000_0000),

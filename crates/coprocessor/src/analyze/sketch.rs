@@ -11,7 +11,7 @@ use crate::codec::datum;
 /// hashes whose masked low bits are zero, and widens the mask whenever the set grows too large.
 #[derive(Debug)]
 pub(super) struct DistinctSketch {
-    most: usize,
+    max_size: usize,
     mask: u64,
     hashes: FxHashSet<u64>,
     buffer: Vec<u8>,
@@ -19,8 +19,8 @@ pub(super) struct DistinctSketch {
 
 impl DistinctSketch {
     /// Creates a sketch that keeps roughly `max_size` hashes at most.
-    pub(super) fn new(most: usize) -> DistinctSketch {
-        DistinctSketch { most, mask: 0, hashes: FxHashSet::default(), buffer: Vec::new() }
+    pub(super) fn new(max_size: usize) -> DistinctSketch {
+        DistinctSketch { max_size, mask: 0, hashes: FxHashSet::default(), buffer: Vec::new() }
     }
 
     /// Adds an encoded datum. To match the reference implementation, the datum is encoded again as
@@ -33,7 +33,7 @@ impl DistinctSketch {
             return;
         }
         self.hashes.insert(hash);
-        if self.most < self.hashes.len() {
+        if self.max_size < self.hashes.len() {
             self.mask = self.mask << 1 | 1;
             self.hashes.retain(|hash| hash & self.mask == 0);
         }
@@ -65,11 +65,11 @@ impl CountSketch {
     }
 
     pub(super) fn insert(&mut self, value: &[u8]) {
-        let (mut place, step) = murmur::hash(value);
+        let (mut slot, step) = murmur::hash(value);
         for row in self.counters.chunks_exact_mut(self.width) {
-            let counter = &mut row[(place % self.width as u64) as usize];
+            let counter = &mut row[(slot % self.width as u64) as usize];
             *counter = counter.saturating_add(1);
-            place = place.wrapping_add(step);
+            slot = slot.wrapping_add(step);
         }
     }
 

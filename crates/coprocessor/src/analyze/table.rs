@@ -38,8 +38,9 @@ impl TableStatistics {
         rng: Rng,
         cx: &mut Context<'_>,
     ) -> Result<TableStatistics> {
-        let table = key::table_of(start)
-            .map_err(|_| Error::Invalid("start key of the first range is not a record key".into()))?;
+        let table = key::table_of(start).map_err(|_| {
+            Error::Invalid("start key of the first range is not a record key".into())
+        })?;
         let (mut buckets, mut samples, mut hashes, mut depth, mut width) = (1, 0, 0, 0, 0);
         let mut infos = Vec::new();
         let mut fields = Fields::of(request);
@@ -106,8 +107,8 @@ impl Statistics for TableStatistics {
     fn counters(&self) -> usize {
         /// The estimated per-column cost of everything but the count-min sketch, in counter
         /// updates.
-        const OTHERS: usize = 10;
-        self.columns.len().saturating_mul(self.depth.saturating_add(OTHERS))
+        const BASE_COST: usize = 10;
+        self.columns.len().saturating_mul(self.depth.saturating_add(BASE_COST))
     }
 
     fn finish(self) -> Vec<u8> {

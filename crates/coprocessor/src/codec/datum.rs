@@ -64,7 +64,7 @@ impl<'a> Datum<'a> {
             BYTES => Datum::Bytes(Cow::Borrowed(take_bytes(&mut rest)?)),
             ORDERED_INT => Datum::Int(int_of_ordered(take_u64(&mut rest)?)),
             ORDERED_UINT => Datum::Uint(take_u64(&mut rest)?),
-            ORDERED_BYTES => Datum::Bytes(ungrouped(take_grouped(&mut rest)?)?),
+            ORDERED_BYTES => Datum::Bytes(decode_memcomparable(take_memcomparable(&mut rest)?)?),
             _ => return Err(UNKNOWN_FLAG),
         };
         *input = rest;
@@ -138,7 +138,7 @@ pub fn take_encoded<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
         INT | UINT => _ = take_varint(&mut rest)?,
         REAL | ORDERED_INT | ORDERED_UINT => _ = take_u64(&mut rest)?,
         BYTES => _ = take_bytes(&mut rest)?,
-        ORDERED_BYTES => _ = take_grouped(&mut rest)?,
+        ORDERED_BYTES => _ = take_memcomparable(&mut rest)?,
         _ => return Err(UNKNOWN_FLAG),
     }
     *input = rest;
@@ -244,15 +244,16 @@ fn take_long_varint(input: &mut &[u8]) -> Result<u64, DecodeError> {
 fn take_bytes<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
     let mut rest = *input;
     let len = unzigzag(take_varint(&mut rest)?);
-    let len = usize::try_from(len).map_err(|_| DecodeError::Invalid("byte string: negative length"))?;
+    let len =
+        usize::try_from(len).map_err(|_| DecodeError::Invalid("byte string: negative length"))?;
     let (bytes, rest) = rest.split_at_checked(len).ok_or(DecodeError::Truncated)?;
     *input = rest;
     Ok(bytes)
 }
 
 #[inline(never)]
-fn take_grouped<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
-    let len = types::key::encoded_prefix_len(input).ok_or(NOT_GROUPED)?;
+fn take_memcomparable<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
+    let len = types::key::encoded_prefix_len(input).ok_or(INVALID_MEMCOMPARABLE)?;
     let (grouped, rest) = input.split_at(len);
     *input = rest;
     Ok(grouped)
@@ -260,13 +261,13 @@ fn take_grouped<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
 
 /// Decodes a memcomparable byte string. The marker of the last group gives the number of padding
 /// bytes.
-fn ungrouped(groups: &[u8]) -> Result<Cow<'_, [u8]>, DecodeError> {
+fn decode_memcomparable(groups: &[u8]) -> Result<Cow<'_, [u8]>, DecodeError> {
     match groups {
         [group @ .., marker] if groups.len() == ONE_GROUP => {
             Ok(Cow::Borrowed(&group[..group.len() - usize::from(u8::MAX - marker)]))
         }
-        _ => types::key::decode_exact(groups).map(Cow::Owned).ok_or(NOT_GROUPED),
+        _ => types::key::decode_exact(groups).map(Cow::Owned).ok_or(INVALID_MEMCOMPARABLE),
     }
 }
 
-const NOT_GROUPED: DecodeError = DecodeError::Invalid("memcomparable byte string");
+const INVALID_MEMCOMPARABLE: DecodeError = DecodeError::Invalid("memcomparable byte string");

@@ -73,24 +73,24 @@ pub fn index_value_handle(value: &[u8]) -> Option<i64> {
     value.try_into().ok().map(i64::from_be_bytes)
 }
 
-fn start(table: i64, what: [u8; 2]) -> [u8; PREFIX_LEN - 8] {
+fn start(table: i64, separator: [u8; 2]) -> [u8; PREFIX_LEN - 8] {
     let mut start = [TABLE; PREFIX_LEN - 8];
     start[1..9].copy_from_slice(&ordered_int(table).to_be_bytes());
-    start[9..].copy_from_slice(&what);
+    start[9..].copy_from_slice(&separator);
     start
 }
 
-fn prefix(table: i64, what: [u8; 2], id: i64) -> [u8; PREFIX_LEN] {
+fn prefix(table: i64, separator: [u8; 2], id: i64) -> [u8; PREFIX_LEN] {
     let mut prefix = [0; PREFIX_LEN];
-    prefix[..PREFIX_LEN - 8].copy_from_slice(&start(table, what));
+    prefix[..PREFIX_LEN - 8].copy_from_slice(&start(table, separator));
     prefix[PREFIX_LEN - 8..].copy_from_slice(&ordered_int(id).to_be_bytes());
     prefix
 }
 
 /// Returns the table id from a key prefix, or `None` if the prefix is malformed or has a different
 /// separator.
-fn split(key: &[u8; PREFIX_LEN - 8], what: [u8; 2]) -> Option<i64> {
+fn split(key: &[u8; PREFIX_LEN - 8], separator: [u8; 2]) -> Option<i64> {
     let (_, table) = key.split_first()?;
     let table = int_of_ordered(u64::from_be_bytes(*table.first_chunk()?));
-    (*key == start(table, what)).then_some(table)
+    (*key == start(table, separator)).then_some(table)
 }

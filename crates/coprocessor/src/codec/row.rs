@@ -43,12 +43,12 @@ pub enum Cell<'a> {
 
 /// A zero-copy view of an encoded row. Cells are decoded on demand.
 #[derive(Clone, Copy, Debug)]
-pub struct Row<'a>(Form<'a>);
+pub struct Row<'a>(Format<'a>);
 
 #[derive(Clone, Copy, Debug)]
-enum Form<'a> {
-    Table(Table<'a>),
-    Pairs(&'a [u8]),
+enum Format<'a> {
+    V2(RowV2<'a>),
+    V1(&'a [u8]),
 }
 
 impl<'a> Row<'a> {
@@ -56,19 +56,19 @@ impl<'a> Row<'a> {
     #[inline]
     pub fn parse(value: &'a [u8]) -> Result<Row<'a>, DecodeError> {
         match value {
-            [VERSION, rest @ ..] => Table::parse(rest).map(|table| Row(Form::Table(table))),
+            [VERSION, rest @ ..] => RowV2::parse(rest).map(|table| Row(Format::V2(table))),
             // A row without cells is encoded as a single NULL datum, because a stored value cannot
             // be empty.
-            [0] => Ok(Row(Form::Pairs(&[]))),
+            [0] => Ok(Row(Format::V1(&[]))),
             [] => Err(DecodeError::Truncated),
-            pairs => Ok(Row(Form::Pairs(pairs))),
+            pairs => Ok(Row(Format::V1(pairs))),
         }
     }
 
     /// Returns the cell of the given column.
     #[inline]
     pub fn cell(&self, column_id: i64) -> Result<Cell<'a>, DecodeError> {
-        self.cell_near(column_id, &mut 0)
+        self.cell_with_hint(column_id, &mut 0)
     }
 
     /// Like [`cell`](Row::cell), but first tries position `hint` and the position after it. Updates
@@ -80,17 +80,21 @@ impl<'a> Row<'a> {
     // Inlining lets a caller that needs raw bytes skip constructing a `Cell`, which halves the time
     // to read a nine-column row.
     #[inline(always)]
-    pub fn cell_near(&self, column_id: i64, near: &mut usize) -> Result<Cell<'a>, DecodeError> {
+    pub fn cell_with_hint(
+        &self,
+        column_id: i64,
+        hint: &mut usize,
+    ) -> Result<Cell<'a>, DecodeError> {
         match &self.0 {
-            Form::Table(table) => table.cell(column_id, near),
-            Form::Pairs(pairs) => cell_of_pairs(pairs, column_id),
+            Format::V2(table) => table.cell(column_id, hint),
+            Format::V1(pairs) => find_v1_cell(pairs, column_id),
         }
     }
 }
 
 /// The sections of a v2 row that follow the version byte.
 #[derive(Clone, Copy, Debug)]
-struct Table<'a> {
+struct RowV2<'a> {
     is_large: bool,
     values: usize,
     ids: &'a [u8],
@@ -98,9 +102,9 @@ struct Table<'a> {
     data: &'a [u8],
 }
 
-impl<'a> Table<'a> {
+impl<'a> RowV2<'a> {
     #[inline]
-    fn parse(bytes: &'a [u8]) -> Result<Table<'a>, DecodeError> {
+    fn parse(bytes: &'a [u8]) -> Result<RowV2<'a>, DecodeError> {
         let (&[flags, v0, v1, n0, n1], rest) =
             bytes.split_first_chunk().ok_or(DecodeError::Truncated)?;
         let is_large = flags & LARGE != 0;
@@ -110,16 +114,16 @@ impl<'a> Table<'a> {
         let (ids, rest) =
             rest.split_at_checked((values + nulls) * id_len).ok_or(DecodeError::Truncated)?;
         let (ends, data) = rest.split_at_checked(values * end_len).ok_or(DecodeError::Truncated)?;
-        Ok(Table { is_large, values, ids, ends, data })
+        Ok(RowV2 { is_large, values, ids, ends, data })
     }
 
     #[inline(always)]
-    fn cell(&self, column_id: i64, near: &mut usize) -> Result<Cell<'a>, DecodeError> {
+    fn cell(&self, column_id: i64, hint: &mut usize) -> Result<Cell<'a>, DecodeError> {
         // Branch on the size flag once, rather than for every id and offset.
         if self.is_large {
-            self.cell_of::<true>(column_id, near)
+            self.cell_of::<true>(column_id, hint)
         } else {
-            self.cell_of::<false>(column_id, near)
+            self.cell_of::<false>(column_id, hint)
         }
     }
 
@@ -127,27 +131,27 @@ impl<'a> Table<'a> {
     fn cell_of<const LARGE: bool>(
         &self,
         column_id: i64,
-        near: &mut usize,
+        hint: &mut usize,
     ) -> Result<Cell<'a>, DecodeError> {
         let is_at = |at: usize| self.id::<LARGE>(at).is_some_and(|id| i64::from(id) == column_id);
-        if !is_at(*near) {
-            let next = near.saturating_add(1);
-            *near = if is_at(next) {
+        if !is_at(*hint) {
+            let next = hint.saturating_add(1);
+            *hint = if is_at(next) {
                 next
             } else {
                 let Some(at) = self.find::<LARGE>(column_id) else { return Ok(Cell::Missing) };
                 at
             };
         }
-        if self.values <= *near {
+        if self.values <= *hint {
             return Ok(Cell::Null);
         }
-        self.value::<LARGE>(*near).map(Cell::Raw).ok_or(WRONG_END)
+        self.value::<LARGE>(*hint).map(Cell::Raw).ok_or(INVALID_END_OFFSET)
     }
 
     #[inline]
     fn id<const LARGE: bool>(&self, at: usize) -> Option<u32> {
-        if LARGE { number(self.ids, at) } else { self.ids.get(at).copied().map(u32::from) }
+        if LARGE { u32_at(self.ids, at) } else { self.ids.get(at).copied().map(u32::from) }
     }
 
     #[inline(never)]
@@ -184,24 +188,24 @@ impl<'a> Table<'a> {
     #[inline]
     fn end<const LARGE: bool>(&self, at: usize) -> Option<usize> {
         if LARGE {
-            return number(self.ends, at).map(|end| end as usize);
+            return u32_at(self.ends, at).map(|end| end as usize);
         }
         let (ends, _) = self.ends.as_chunks();
         ends.get(at).map(|end| u16::from_le_bytes(*end).into())
     }
 }
 
-const WRONG_END: DecodeError =
+const INVALID_END_OFFSET: DecodeError =
     DecodeError::Invalid("row: value end offset is before its start or past the end of the row");
 
 /// Returns element `at` of a list of little-endian `u32`s.
 #[inline]
-fn number(list: &[u8], at: usize) -> Option<u32> {
+fn u32_at(list: &[u8], at: usize) -> Option<u32> {
     let (numbers, _) = list.as_chunks();
     numbers.get(at).map(|number| u32::from_le_bytes(*number))
 }
 
-fn cell_of_pairs<'a>(mut pairs: &'a [u8], column_id: i64) -> Result<Cell<'a>, DecodeError> {
+fn find_v1_cell<'a>(mut pairs: &'a [u8], column_id: i64) -> Result<Cell<'a>, DecodeError> {
     while !pairs.is_empty() {
         let Datum::Int(id) = Datum::read(&mut pairs)? else {
             return Err(DecodeError::Invalid("row: column id is not a signed integer"));
@@ -224,7 +228,7 @@ pub fn int(raw: &[u8]) -> Result<i64, DecodeError> {
         [a] => i64::from(a as i8),
         [a, b] => i16::from_le_bytes([a, b]).into(),
         [a, b, c, d] => i32::from_le_bytes([a, b, c, d]).into(),
-        _ => i64::from_le_bytes(raw.try_into().map_err(|_| NOT_A_NUMBER)?),
+        _ => i64::from_le_bytes(raw.try_into().map_err(|_| INVALID_INT_LENGTH)?),
     })
 }
 
@@ -235,20 +239,18 @@ pub fn uint(raw: &[u8]) -> Result<u64, DecodeError> {
         [a] => a.into(),
         [a, b] => u16::from_le_bytes([a, b]).into(),
         [a, b, c, d] => u32::from_le_bytes([a, b, c, d]).into(),
-        _ => u64::from_le_bytes(raw.try_into().map_err(|_| NOT_A_NUMBER)?),
+        _ => u64::from_le_bytes(raw.try_into().map_err(|_| INVALID_INT_LENGTH)?),
     })
 }
 
 /// Decodes a raw cell of a floating-point column.
 #[inline]
 pub fn real(raw: &[u8]) -> Result<f64, DecodeError> {
-    let bytes = raw
-        .try_into()
-        .map_err(|_| DecodeError::Invalid("float: expected 8 bytes"))?;
+    let bytes = raw.try_into().map_err(|_| DecodeError::Invalid("float: expected 8 bytes"))?;
     Ok(real_of_ordered(u64::from_be_bytes(bytes)))
 }
 
-const NOT_A_NUMBER: DecodeError =
+const INVALID_INT_LENGTH: DecodeError =
     DecodeError::Invalid("integer: expected 1, 2, 4 or 8 bytes");
 
 /// Encodes rows in format v2, as a SQL layer would.

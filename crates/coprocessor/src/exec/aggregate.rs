@@ -8,8 +8,8 @@ use crate::context::Context;
 use crate::exec::Executor;
 use crate::exec::groups::Groups;
 use crate::exec::row_wise::{run_all, write_row};
-use crate::exec::state::{Aggregate, Members};
-use crate::expr::{Fault, Program};
+use crate::exec::state::{Aggregate, RowGroups};
+use crate::expr::{Program, RowError};
 use crate::rows::Schema;
 
 /// Groups rows by the group-by expressions and aggregates each group.
@@ -48,19 +48,19 @@ impl<'p> Aggregation<'p> {
     }
 
     /// Returns the group id of each selected row.
-    fn group(&mut self, batch: &Batch, cx: &mut Context<'_>) -> Result<Vec<u32>, Fault> {
+    fn group(&mut self, batch: &Batch, cx: &mut Context<'_>) -> Result<Vec<u32>, RowError> {
         let columns = run_all(&self.group_by, batch, cx)?;
-        let (mut numbers, mut key) = (Vec::with_capacity(batch.len()), Vec::new());
+        let (mut group_ids, mut key) = (Vec::with_capacity(batch.len()), Vec::new());
         for nth in 0..batch.len() {
             key.clear();
             write_row(&columns, &self.group_by, nth, &mut key, cx)?;
-            numbers.push(self.groups.number(&key));
+            group_ids.push(self.groups.get_or_insert(&key));
         }
-        Ok(numbers)
+        Ok(group_ids)
     }
 
     /// Appends the output row of a group to the batch.
-    fn give(&self, group: usize, batch: &mut Batch) {
+    fn emit(&self, group: usize, batch: &mut Batch) {
         batch.push_row(|row| {
             self.calls.iter().for_each(|call| call.aggregate.write(group, row));
             row.extend_from_slice(self.groups.key(group));
@@ -69,27 +69,28 @@ impl<'p> Aggregation<'p> {
 }
 
 impl Executor for Aggregation<'_> {
-    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), Fault> {
+    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), RowError> {
         for expression in self.group_by.iter().chain(self.calls.iter().flat_map(|c| &c.arguments)) {
             batch.load(expression.columns(), cx)?;
         }
-        let numbers = if self.group_by.is_empty() {
-            self.groups.number(&[]);
+        let group_ids = if self.group_by.is_empty() {
+            self.groups.get_or_insert(&[]);
             Vec::new()
         } else {
             self.group(batch, cx)?
         };
-        let members = if self.group_by.is_empty() { Members::One } else { Members::Each(&numbers) };
+        let row_groups =
+            if self.group_by.is_empty() { RowGroups::One } else { RowGroups::Each(&group_ids) };
         for Call { aggregate, arguments } in &mut self.calls {
             // Earlier aggregate updates cannot be rolled back, so an error fails the whole batch.
-            let arguments = run_all(arguments, batch, cx).map_err(|fault| fault.error)?;
+            let arguments = run_all(arguments, batch, cx).map_err(|row_error| row_error.error)?;
             let before = aggregate.memory();
-            aggregate.update(&arguments, batch.len(), members, self.groups.len())?;
+            aggregate.update(&arguments, batch.len(), row_groups, self.groups.len())?;
             cx.grow(aggregate.memory().saturating_sub(before))?;
         }
         batch.reset(&self.schema);
         if self.is_streamed {
-            (0..self.groups.len() - 1).for_each(|group| self.give(group, batch));
+            (0..self.groups.len() - 1).for_each(|group| self.emit(group, batch));
             self.groups.keep_last();
             self.calls.iter_mut().for_each(|call| call.aggregate.keep_last());
         }
@@ -99,7 +100,7 @@ impl Executor for Aggregation<'_> {
     fn drain(&mut self, batch: &mut Batch, _: &mut Context<'_>) -> Result<()> {
         batch.reset(&self.schema);
         while self.next < self.groups.len() && !batch.is_full() {
-            self.give(self.next, batch);
+            self.emit(self.next, batch);
             self.next += 1;
         }
         Ok(())

@@ -20,7 +20,7 @@ pub(crate) struct Groups {
 }
 
 const FREE: u32 = u32::MAX;
-const FIRST_SLOTS: usize = 16;
+const MIN_SLOTS: usize = 16;
 
 impl Groups {
     pub(crate) fn len(&self) -> usize {
@@ -29,7 +29,7 @@ impl Groups {
 
     /// Returns the id of the group with this key, assigning the next id if the key is new.
     #[inline]
-    pub(crate) fn number(&mut self, key: &[u8]) -> u32 {
+    pub(crate) fn get_or_insert(&mut self, key: &[u8]) -> u32 {
         if self.slots.len() <= 2 * self.len() {
             self.grow();
         }
@@ -60,7 +60,7 @@ impl Groups {
         self.hashes.clear();
         self.slots.fill(FREE);
         if let Some(key) = last {
-            self.number(&key);
+            self.get_or_insert(&key);
         }
     }
 
@@ -73,7 +73,7 @@ impl Groups {
 
     #[cold]
     fn grow(&mut self) {
-        self.slots = vec![FREE; (4 * self.len()).next_power_of_two().max(FIRST_SLOTS)];
+        self.slots = vec![FREE; (4 * self.len()).next_power_of_two().max(MIN_SLOTS)];
         for (group, &hash) in self.hashes.iter().enumerate() {
             let mut slot = self.first_slot(hash);
             while self.slots[slot] != FREE {
@@ -99,17 +99,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_numbered_as_they_come_and_found_again() {
+    fn group_ids_are_sequential_and_stable() {
         let mut groups = Groups::default();
         let keys: Vec<Vec<u8>> = (0..5000u32).map(|n| n.to_be_bytes().to_vec()).collect();
         for round in 0..2 {
             for (number, key) in keys.iter().enumerate() {
-                assert_eq!(groups.number(key) as usize, number, "round {round}");
+                assert_eq!(groups.get_or_insert(key) as usize, number, "round {round}");
             }
         }
         assert_eq!((groups.len(), groups.key(4999)), (5000, &keys[4999][..]));
 
         groups.keep_last();
-        assert_eq!((groups.number(&keys[4999]), groups.number(&keys[0])), (0, 1));
+        assert_eq!((groups.get_or_insert(&keys[4999]), groups.get_or_insert(&keys[0])), (0, 1));
     }
 }

@@ -11,15 +11,15 @@ mod scan;
 mod state;
 mod top_n;
 
-use crate::answer::Answer;
 use crate::batch::Batch;
 use crate::context::Context;
-use crate::expr::Fault;
+use crate::expr::RowError;
+use crate::response::ResponseBuilder;
 use crate::{Error, Result, Source};
 
 pub(crate) use aggregate::{Aggregation, Call};
 pub(crate) use row_wise::{Limit, Projection, Selection};
-pub(crate) use scan::{Scan, Wanted};
+pub(crate) use scan::{Scan, ScanNeeds};
 pub(crate) use state::Aggregate;
 pub(crate) use top_n::{Order, TopN};
 
@@ -31,10 +31,10 @@ pub(crate) trait Executor {
     /// # Errors
     /// Returns the position of the failing row. If the position is non-zero, the executor's state
     /// is unchanged, and the caller may retry with the rows before it.
-    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), Fault>;
+    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), RowError>;
 
     /// Returns whether the executor needs no more input.
-    fn has_enough(&self) -> bool {
+    fn is_done(&self) -> bool {
         false
     }
 
@@ -54,15 +54,18 @@ pub(crate) trait Executor {
 /// The executors downstream of the scan, and the response that receives their output.
 pub(crate) struct Chain<'p> {
     pub(crate) executors: Vec<Box<dyn Executor + 'p>>,
-    pub(crate) answer: Answer,
+    pub(crate) response: ResponseBuilder,
     /// The number of leading stages whose output is no longer needed. The scan is the first stage.
     done: usize,
 }
 
 impl<'p> Chain<'p> {
-    pub(crate) fn new(executors: Vec<Box<dyn Executor + 'p>>, answer: Answer) -> Chain<'p> {
-        let done = executors.iter().rposition(|executor| executor.has_enough());
-        Chain { executors, answer, done: done.map_or(0, |last| last + 1) }
+    pub(crate) fn new(
+        executors: Vec<Box<dyn Executor + 'p>>,
+        response: ResponseBuilder,
+    ) -> Chain<'p> {
+        let done = executors.iter().rposition(|executor| executor.is_done());
+        Chain { executors, response, done: done.map_or(0, |last| last + 1) }
     }
 
     /// Runs the plan to completion.
@@ -74,15 +77,15 @@ impl<'p> Chain<'p> {
     ) -> Result<()> {
         let mut batch = scan.new_batch();
         while self.done == 0 && scan.fill(&mut batch, source, cx)? {
-            self.pass(&mut batch, 0, cx)?;
+            self.push_batch(&mut batch, 0, cx)?;
         }
-        for giver in 0..self.executors.len() {
-            while self.done <= giver + 1 {
-                self.executors[giver].drain(&mut batch, cx)?;
+        for producer in 0..self.executors.len() {
+            while self.done <= producer + 1 {
+                self.executors[producer].drain(&mut batch, cx)?;
                 if batch.is_empty() {
                     break;
                 }
-                self.pass(&mut batch, giver + 1, cx)?;
+                self.push_batch(&mut batch, producer + 1, cx)?;
             }
         }
         Ok(())
@@ -92,24 +95,24 @@ impl<'p> Chain<'p> {
     ///
     /// An evaluation error fails the request only if the rows before the failing one do not satisfy
     /// the plan. For example, `LIMIT 1` must not fail on the second row.
-    fn pass(&mut self, batch: &mut Batch, first: usize, cx: &mut Context<'_>) -> Result<()> {
+    fn push_batch(&mut self, batch: &mut Batch, first: usize, cx: &mut Context<'_>) -> Result<()> {
         let mut failure: Option<Error> = None;
         let mut next = first;
         while let Some(executor) = self.executors.get_mut(next)
             && !batch.is_empty()
         {
-            let noted = cx.warnings_noted();
-            if let Err(fault) = executor.push(batch, cx) {
-                batch.cut(fault.place);
+            let checkpoint = cx.warnings_checkpoint();
+            if let Err(row_error) = executor.push(batch, cx) {
+                batch.truncate_at(row_error.position);
                 if !batch.is_empty() {
                     // The preceding rows are retried and will raise their warnings again.
-                    cx.forget_warnings(noted);
+                    cx.rollback_warnings(checkpoint);
                 }
-                failure = Some(fault.error);
+                failure = Some(row_error.error);
                 continue;
             }
             next += 1;
-            if executor.has_enough() {
+            if executor.is_done() {
                 self.done = self.done.max(next);
                 failure = None;
             }
@@ -117,10 +120,10 @@ impl<'p> Chain<'p> {
         if let Some(failure) = failure {
             return Err(failure);
         }
-        self.answer.add(batch, cx)?;
+        self.response.add(batch, cx)?;
         // Exclude the consumed batch from the total. Its memory is counted again when it is
         // refilled.
         let kept: usize = self.executors.iter().map(|executor| executor.memory()).sum();
-        cx.count(kept + self.answer.memory())
+        cx.report_memory(kept + self.response.memory())
     }
 }

@@ -8,7 +8,7 @@ use crate::batch::Batch;
 use crate::codec::datum;
 use crate::context::Context;
 use crate::exec::Executor;
-use crate::expr::{Fault, Program, Vector};
+use crate::expr::{Program, RowError, Vector};
 use crate::rows::Schema;
 use crate::value::Type;
 
@@ -20,20 +20,20 @@ pub(crate) struct Selection<'p> {
 }
 
 impl Executor for Selection<'_> {
-    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), Fault> {
+    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), RowError> {
         for condition in &self.conditions {
             batch.load(condition.columns(), cx)?;
             let truth = condition.run(batch, cx)?.into_ints();
             // Filter without branching: always write the position, and advance only if the row
             // passes. A branch would be unpredictable at around 50% selectivity.
-            let (mut left, mut count) = (vec![0; truth.len()], 0);
-            for (nth, place) in batch.places().iter().enumerate() {
-                left[count] = place as u32;
+            let (mut passed, mut count) = (vec![0; truth.len()], 0);
+            for (nth, position) in batch.positions().iter().enumerate() {
+                passed[count] = position as u32;
                 count += usize::from(truth.values[nth] != 0 && !truth.is_null(nth));
             }
             drop(truth);
-            left.truncate(count);
-            batch.select(left);
+            passed.truncate(count);
+            batch.select(passed);
             if batch.is_empty() {
                 break;
             }
@@ -50,14 +50,14 @@ pub(crate) struct Limit {
 }
 
 impl Executor for Limit {
-    fn push(&mut self, batch: &mut Batch, _: &mut Context<'_>) -> Result<(), Fault> {
+    fn push(&mut self, batch: &mut Batch, _: &mut Context<'_>) -> Result<(), RowError> {
         let left = usize::try_from(self.left).unwrap_or(usize::MAX);
         batch.truncate(left);
         self.left -= batch.len() as u64;
         Ok(())
     }
 
-    fn has_enough(&self) -> bool {
+    fn is_done(&self) -> bool {
         self.left == 0
     }
 }
@@ -70,7 +70,7 @@ pub(crate) struct Projection<'p> {
 }
 
 impl Executor for Projection<'_> {
-    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), Fault> {
+    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), RowError> {
         for expression in &self.expressions {
             batch.load(expression.columns(), cx)?;
         }
@@ -92,7 +92,7 @@ pub(super) fn run_all<'a>(
     expressions: &'a [Program<'_>],
     batch: &'a Batch,
     cx: &mut Context<'_>,
-) -> Result<Vec<Vector<'a>>, Fault> {
+) -> Result<Vec<Vector<'a>>, RowError> {
     let mut columns = Vec::with_capacity(expressions.len());
     for expression in expressions {
         columns.push(expression.run(batch, cx)?);

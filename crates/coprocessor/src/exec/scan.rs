@@ -19,9 +19,9 @@ const FIRST_BATCH: usize = 32;
 
 /// Describes which parts of the scanned rows the plan needs.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct ScanNeeds {
     /// The columns to decode during the scan, in ascending order.
-    pub(crate) at_once: Vec<usize>,
+    pub(crate) eager_columns: Vec<usize>,
     /// Whether to retain the encoded rows for later executors or the response.
     pub(crate) rows: bool,
     /// Whether the plan reads any column other than the handle.
@@ -29,17 +29,17 @@ pub(crate) struct Wanted {
     /// Whether the plan reads the handle.
     pub(crate) handle: bool,
     /// The maximum number of rows left to scan.
-    pub(crate) most: u64,
+    pub(crate) limit: u64,
 }
 
 /// A table or index scan over a list of key ranges.
 #[derive(Debug)]
 pub(crate) struct Scan<'r> {
     schema: Rc<Schema>,
-    wanted: Wanted,
+    needs: ScanNeeds,
     direction: Direction,
     /// Whether point ranges can be read with a point get. True for tables and unique indexes.
-    has_points: bool,
+    allows_point_get: bool,
     /// The remaining ranges, in key order.
     ranges: &'r [KeyRange],
     /// Whether the source is in the middle of scanning a range.
@@ -52,12 +52,12 @@ impl<'r> Scan<'r> {
         schema: Rc<Schema>,
         ranges: &'r [KeyRange],
         direction: Direction,
-        has_points: bool,
-        wanted: Wanted,
+        allows_point_get: bool,
+        needs: ScanNeeds,
     ) -> Scan<'r> {
         let is_in_range = false;
         let batch_rows = FIRST_BATCH;
-        Scan { schema, wanted, direction, has_points, ranges, is_in_range, batch_rows }
+        Scan { schema, needs, direction, allows_point_get, ranges, is_in_range, batch_rows }
     }
 
     pub(crate) fn new_batch(&self) -> Batch {
@@ -75,33 +75,33 @@ impl<'r> Scan<'r> {
         if self.ranges.is_empty() && !self.is_in_range {
             return Ok(false);
         }
-        let most = usize::try_from(self.wanted.most).unwrap_or(usize::MAX);
+        let limit = usize::try_from(self.needs.limit).unwrap_or(usize::MAX);
         batch.reset(&self.schema);
-        batch.decode_at_once(&self.wanted.at_once, self.batch_rows.min(most))?;
+        batch.decode_eagerly(&self.needs.eager_columns, self.batch_rows.min(limit))?;
 
         // Count each range as a step too, so that a long run of empty ranges still triggers budget
         // checks.
         let mut steps = 0;
-        while steps < self.batch_rows && batch.len() < most && !batch.is_full() {
+        while steps < self.batch_rows && batch.len() < limit && !batch.is_full() {
             steps += 1;
             if self.is_in_range {
                 match source.next()? {
-                    Some((key, value)) => take(&self.schema, &self.wanted, key, value, batch)?,
+                    Some((key, value)) => push_pair(&self.schema, &self.needs, key, value, batch)?,
                     None => self.is_in_range = false,
                 }
                 continue;
             }
             let Some(range) = self.next_range() else { break };
-            if self.has_points && is_one_row(&self.schema, range) {
+            if self.allows_point_get && is_point_range(&self.schema, range) {
                 if let Some(value) = source.get(&range.start)? {
-                    take(&self.schema, &self.wanted, &range.start, &value, batch)?;
+                    push_pair(&self.schema, &self.needs, &range.start, &value, batch)?;
                 }
             } else {
                 source.seek(range, self.direction, !self.reads_values())?;
                 self.is_in_range = true;
             }
         }
-        self.wanted.most -= batch.len() as u64;
+        self.needs.limit -= batch.len() as u64;
         self.batch_rows = (2 * self.batch_rows).min(ROWS_MAX);
         cx.grow(batch.memory())?;
         cx.check()?;
@@ -121,34 +121,34 @@ impl<'r> Scan<'r> {
     /// index entry stores it in the value.
     fn reads_values(&self) -> bool {
         match self.schema.source {
-            RowSource::Record { .. } => self.wanted.cells,
-            _ => self.wanted.handle,
+            RowSource::Record { .. } => self.needs.cells,
+            _ => self.needs.handle,
         }
     }
 }
 
 /// Appends a key-value pair to the batch, decoding and retaining only what the plan needs.
 #[inline]
-fn take(
+fn push_pair(
     schema: &Schema,
-    wanted: &Wanted,
+    needs: &ScanNeeds,
     key: &[u8],
     value: &[u8],
     batch: &mut Batch,
 ) -> Result<()> {
-    if wanted.at_once.is_empty() && !wanted.rows {
-        batch.push_nothing();
+    if needs.eager_columns.is_empty() && !needs.rows {
+        batch.push_empty_row();
         return Ok(());
     }
     let corrupt = |error: DecodeError| Error::Corrupt { key: key.to_vec(), why: error.to_string() };
     match schema.source {
         RowSource::Record { table } => {
             let handle = key::record_handle(table, key).map_err(corrupt)?;
-            batch.push_record(handle, value, wanted.rows)
+            batch.push_record(handle, value, needs.rows)
         }
         RowSource::Entry { table, index } => {
             let values = key::index_values(table, index, key).map_err(corrupt)?;
-            let handle = if wanted.handle {
+            let handle = if needs.handle {
                 handle_of_value(schema, values, value).map_err(corrupt)?
             } else {
                 None
@@ -186,7 +186,7 @@ fn handle_of_value(
 ///
 /// For a unique index, the key must contain all indexed values and none may be NULL, because
 /// uniqueness does not apply to NULLs.
-fn is_one_row(schema: &Schema, range: &KeyRange) -> bool {
+fn is_point_range(schema: &Schema, range: &KeyRange) -> bool {
     if !is_next(&range.start, &range.end) {
         return false;
     }

@@ -44,19 +44,19 @@ enum Values {
 
 /// Maps each row of a batch to its group.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Members<'a> {
+pub(crate) enum RowGroups<'a> {
     /// All rows belong to group 0.
     One,
     /// The group id of each row.
     Each(&'a [u32]),
 }
 
-impl Members<'_> {
+impl RowGroups<'_> {
     #[inline]
     fn group(&self, nth: usize) -> usize {
         match self {
-            Members::One => 0,
-            Members::Each(groups) => groups[nth] as usize,
+            RowGroups::One => 0,
+            RowGroups::Each(groups) => groups[nth] as usize,
         }
     }
 }
@@ -103,56 +103,56 @@ impl Aggregate {
         &mut self,
         arguments: &[Vector<'_>],
         rows: usize,
-        members: Members<'_>,
+        row_groups: RowGroups<'_>,
         groups: usize,
     ) -> Result<()> {
         if matches!(self.function, Function::Count | Function::Avg) {
             self.counts.resize(groups, 0);
-            count(&mut self.counts, arguments, rows, members);
+            count(&mut self.counts, arguments, rows, row_groups);
         }
         let ty = self.ty;
         match (&mut self.values, arguments.first()) {
             _ if self.function == Function::Count => {}
             (Values::Int(values), Some(Vector::Int(items))) => match self.function {
-                Function::First => first(values, items, members, |item| *item),
+                Function::First => first(values, items, row_groups, |item| *item),
                 Function::Min if ty == Type::Uint => {
-                    fold(values, items, members, groups, |low, item| {
+                    fold(values, items, row_groups, groups, |low, item| {
                         Ok(low.map_or(item, |low| (low as u64).min(item as u64) as i64))
                     })?
                 }
                 Function::Max if ty == Type::Uint => {
-                    fold(values, items, members, groups, |high, item| {
+                    fold(values, items, row_groups, groups, |high, item| {
                         Ok(high.map_or(item, |high| (high as u64).max(item as u64) as i64))
                     })?
                 }
-                Function::Min => fold(values, items, members, groups, |low, item| {
+                Function::Min => fold(values, items, row_groups, groups, |low, item| {
                     Ok(low.map_or(item, |low| low.min(item)))
                 })?,
-                Function::Max => fold(values, items, members, groups, |high, item| {
+                Function::Max => fold(values, items, row_groups, groups, |high, item| {
                     Ok(high.map_or(item, |high| high.max(item)))
                 })?,
-                _ => fold(values, items, members, groups, |sum, item| add(sum, item, ty))?,
+                _ => fold(values, items, row_groups, groups, |sum, item| add(sum, item, ty))?,
             },
             (Values::Real(values), Some(Vector::Real(items))) => match self.function {
-                Function::First => first(values, items, members, |item| *item),
-                Function::Min => fold(values, items, members, groups, |low, item| {
+                Function::First => first(values, items, row_groups, |item| *item),
+                Function::Min => fold(values, items, row_groups, groups, |low, item| {
                     Ok(low.map_or(item, |low| low.min(item)))
                 })?,
-                Function::Max => fold(values, items, members, groups, |high, item| {
+                Function::Max => fold(values, items, row_groups, groups, |high, item| {
                     Ok(high.map_or(item, |high| high.max(item)))
                 })?,
-                _ => {
-                    fold(values, items, members, groups, |sum, item| Ok(sum.unwrap_or(0.0) + item))?
-                }
+                _ => fold(values, items, row_groups, groups, |sum, item| {
+                    Ok(sum.unwrap_or(0.0) + item)
+                })?,
             },
             (Values::Bytes { values, held }, Some(Vector::Bytes(items))) => {
                 let before = values.len();
                 match self.function {
-                    Function::First => first(values, items, members, |item| item.to_vec()),
+                    Function::First => first(values, items, row_groups, |item| item.to_vec()),
                     Function::Min => {
-                        keep(values, held, items, members, groups, |new, old| new < old)
+                        keep_best(values, held, items, row_groups, groups, |new, old| new < old)
                     }
-                    _ => keep(values, held, items, members, groups, |new, old| old < new),
+                    _ => keep_best(values, held, items, row_groups, groups, |new, old| old < new),
                 }
                 if self.function == Function::First {
                     *held += values[before..].iter().flatten().map(Vec::len).sum::<usize>();
@@ -220,15 +220,15 @@ impl Aggregate {
 }
 
 /// Counts, per group, the rows in which no argument is NULL.
-fn count(counts: &mut [i64], arguments: &[Vector<'_>], rows: usize, members: Members<'_>) {
+fn count(counts: &mut [i64], arguments: &[Vector<'_>], rows: usize, row_groups: RowGroups<'_>) {
     let has_nulls = arguments.iter().any(|argument| !argument.nulls().is_empty());
-    if let (Members::One, false) = (members, has_nulls) {
+    if let (RowGroups::One, false) = (row_groups, has_nulls) {
         counts[0] += rows as i64;
         return;
     }
     for nth in 0..rows {
         if !has_nulls || !arguments.iter().any(|argument| argument.is_null(nth)) {
-            counts[members.group(nth)] += 1;
+            counts[row_groups.group(nth)] += 1;
         }
     }
 }
@@ -238,12 +238,12 @@ fn count(counts: &mut [i64], arguments: &[Vector<'_>], rows: usize, members: Mem
 fn fold<T: Copy>(
     values: &mut Vec<Option<T>>,
     items: &Items<'_, T>,
-    members: Members<'_>,
+    row_groups: RowGroups<'_>,
     groups: usize,
     f: impl Fn(Option<T>, T) -> Result<T>,
 ) -> Result<()> {
     values.resize(groups, None);
-    if let Members::One = members {
+    if let RowGroups::One = row_groups {
         let mut value = values[0];
         for item in items.iter().flatten() {
             value = Some(f(value, *item)?);
@@ -253,7 +253,7 @@ fn fold<T: Copy>(
     }
     for (nth, item) in items.iter().enumerate() {
         if let Some(item) = item {
-            let value = &mut values[members.group(nth)];
+            let value = &mut values[row_groups.group(nth)];
             *value = Some(f(*value, *item)?);
         }
     }
@@ -262,18 +262,18 @@ fn fold<T: Copy>(
 
 /// Like [`fold`], but for MIN and MAX of strings. Replaces a group's value if `better(new, old)` is
 /// true.
-fn keep(
+fn keep_best(
     values: &mut Vec<Option<Vec<u8>>>,
     held: &mut usize,
     items: &Items<'_, Cow<'_, [u8]>>,
-    members: Members<'_>,
+    row_groups: RowGroups<'_>,
     groups: usize,
     better: impl Fn(&[u8], &[u8]) -> bool,
 ) {
     values.resize(groups, None);
     for (nth, item) in items.iter().enumerate() {
         let Some(item) = item else { continue };
-        match &mut values[members.group(nth)] {
+        match &mut values[row_groups.group(nth)] {
             Some(old) if !better(item, old) => {}
             Some(old) => {
                 *held = *held + item.len() - old.len();
@@ -293,11 +293,11 @@ fn keep(
 fn first<T: Clone, U>(
     values: &mut Vec<Option<U>>,
     items: &Items<'_, T>,
-    members: Members<'_>,
+    row_groups: RowGroups<'_>,
     own: impl Fn(&T) -> U,
 ) {
     for nth in 0..items.len() {
-        if members.group(nth) == values.len() {
+        if row_groups.group(nth) == values.len() {
             values.push(items.get(nth).map(&own));
         }
     }

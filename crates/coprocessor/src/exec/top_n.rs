@@ -12,7 +12,7 @@ use crate::codec::datum::Datum;
 use crate::context::Context;
 use crate::exec::Executor;
 use crate::exec::row_wise::run_all;
-use crate::expr::{Fault, Program, Vector};
+use crate::expr::{Program, RowError, Vector};
 use crate::rows::Schema;
 use crate::value::Type;
 
@@ -22,7 +22,7 @@ pub(crate) struct TopN<'p> {
     order_by: Vec<Program<'p>>,
     orders: Vec<Order>,
     schema: Rc<Schema>,
-    first: First,
+    top: BoundedHeap,
     /// The sorted output rows. Set once the input has ended.
     sorted: Option<vec::IntoIter<Entry>>,
 }
@@ -44,7 +44,7 @@ struct Entry {
 
 /// A bounded max-heap. Its top is the retained row that sorts last.
 #[derive(Debug)]
-struct First {
+struct BoundedHeap {
     limit: usize,
     heap: BinaryHeap<Entry>,
     /// The total size in bytes of the keys and rows in the heap.
@@ -63,12 +63,12 @@ impl<'p> TopN<'p> {
     ) -> TopN<'p> {
         let (order_by, orders) = order_by.into_iter().unzip();
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let first = First { limit, heap: BinaryHeap::new(), held: 0, count: 0 };
-        TopN { order_by, orders, schema, first, sorted: None }
+        let first = BoundedHeap { limit, heap: BinaryHeap::new(), held: 0, count: 0 };
+        TopN { order_by, orders, schema, top: first, sorted: None }
     }
 }
 
-impl First {
+impl BoundedHeap {
     /// Inserts a row if it is among the first `limit` rows so far. May swap `key` with the buffer
     /// of an evicted row.
     #[inline]
@@ -90,13 +90,13 @@ impl First {
 }
 
 impl Executor for TopN<'_> {
-    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), Fault> {
+    fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), RowError> {
         for expression in &self.order_by {
             batch.load(expression.columns(), cx)?;
         }
         let columns = run_all(&self.order_by, batch, cx)?;
         let mut key = Vec::new();
-        for (nth, place) in batch.places().iter().enumerate() {
+        for (nth, position) in batch.positions().iter().enumerate() {
             key.clear();
             for ((column, expression), order) in
                 columns.iter().zip(&self.order_by).zip(&self.orders)
@@ -108,19 +108,19 @@ impl Executor for TopN<'_> {
                 }
                 cx.grow(key.len() - start)?;
             }
-            self.first.offer(&mut key, batch.row(place));
+            self.top.offer(&mut key, batch.row(position));
         }
         drop(columns);
         batch.truncate(0);
         Ok(())
     }
 
-    fn has_enough(&self) -> bool {
-        self.first.limit == 0
+    fn is_done(&self) -> bool {
+        self.top.limit == 0
     }
 
     fn drain(&mut self, batch: &mut Batch, _: &mut Context<'_>) -> Result<()> {
-        let heap = &mut self.first.heap;
+        let heap = &mut self.top.heap;
         let sorted =
             self.sorted.get_or_insert_with(|| std::mem::take(heap).into_sorted_vec().into_iter());
         batch.reset(&self.schema);
@@ -133,7 +133,7 @@ impl Executor for TopN<'_> {
     }
 
     fn memory(&self) -> usize {
-        self.first.held + self.first.heap.capacity() * size_of::<Entry>()
+        self.top.held + self.top.heap.capacity() * size_of::<Entry>()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::Fault;
+use super::RowError;
 use super::vector::Items;
 use crate::Result;
 use crate::context::{Context, out_of_range};
@@ -17,7 +17,7 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    fn sign(self) -> char {
+    fn symbol(self) -> char {
         match self {
             Operation::Plus => '+',
             Operation::Minus => '-',
@@ -32,7 +32,7 @@ pub(super) fn ints<'a>(
     a: &Items<'a, i64>,
     b: &Items<'a, i64>,
     types: [Type; 2],
-) -> Result<Items<'a, i64>, Fault> {
+) -> Result<Items<'a, i64>, RowError> {
     if types == [Type::Int; 2] {
         let checked = match operation {
             Operation::Plus => checked(a, b, i64::checked_add),
@@ -40,13 +40,13 @@ pub(super) fn ints<'a>(
             Operation::Multiply => checked(a, b, i64::checked_mul),
         };
         return checked.map_err(|nth| {
-            let what = format!("({} {} {})", a.values[nth], operation.sign(), b.values[nth]);
-            Fault { place: nth, error: out_of_range("BIGINT", &what) }
+            let expr = format!("({} {} {})", a.values[nth], operation.symbol(), b.values[nth]);
+            RowError { position: nth, error: out_of_range("BIGINT", &expr) }
         });
     }
     let [a_type, b_type] = types;
     let compute = |a, b| {
-        let (a, b) = (wide(a, a_type), wide(b, b_type));
+        let (a, b) = (widen(a, a_type), widen(b, b_type));
         let exact = match operation {
             Operation::Plus => a.checked_add(b),
             Operation::Minus => a.checked_sub(b),
@@ -55,9 +55,9 @@ pub(super) fn ints<'a>(
         u64::try_from(exact?).ok().map(|value| value as i64)
     };
     checked(a, b, compute).map_err(|nth| {
-        let (a, b) = (wide(a.values[nth], a_type), wide(b.values[nth], b_type));
-        let what = format!("({a} {} {b})", operation.sign());
-        Fault { place: nth, error: out_of_range("BIGINT UNSIGNED", &what) }
+        let (a, b) = (widen(a.values[nth], a_type), widen(b.values[nth], b_type));
+        let expr = format!("({a} {} {b})", operation.symbol());
+        RowError { position: nth, error: out_of_range("BIGINT UNSIGNED", &expr) }
     })
 }
 
@@ -65,15 +65,15 @@ pub(super) fn reals<'a>(
     operation: Operation,
     a: &Items<'a, f64>,
     b: &Items<'a, f64>,
-) -> Result<Items<'a, f64>, Fault> {
+) -> Result<Items<'a, f64>, RowError> {
     let compute = |a, b| match operation {
         Operation::Plus => a + b,
         Operation::Minus => a - b,
         Operation::Multiply => a * b,
     };
     checked(a, b, |a, b| finite(compute(a, b))).map_err(|nth| {
-        let what = format!("({} {} {})", a.values[nth], operation.sign(), b.values[nth]);
-        Fault { place: nth, error: out_of_range("DOUBLE", &what) }
+        let expr = format!("({} {} {})", a.values[nth], operation.symbol(), b.values[nth]);
+        RowError { position: nth, error: out_of_range("DOUBLE", &expr) }
     })
 }
 
@@ -81,7 +81,7 @@ pub(super) fn divide<'a>(
     a: &Items<'a, f64>,
     b: &Items<'a, f64>,
     cx: &mut Context<'_>,
-) -> Result<Items<'a, f64>, Fault> {
+) -> Result<Items<'a, f64>, RowError> {
     let mut quotients = Vec::with_capacity(a.len());
     for (nth, operands) in a.iter().zip(b.iter()).enumerate() {
         let quotient = match operands {
@@ -92,23 +92,23 @@ pub(super) fn divide<'a>(
             },
             _ => Ok(None),
         };
-        quotients.push(quotient.map_err(|error| Fault { place: nth, error })?);
+        quotients.push(quotient.map_err(|error| RowError { position: nth, error })?);
     }
     Ok(Items::collect(quotients.into_iter()))
 }
 
 /// Negates integers. The result is always signed.
-pub(super) fn negate<'a>(a: &Items<'a, i64>, ty: Type) -> Result<Items<'a, i64>, Fault> {
-    let negated = |a| i64::try_from(-wide(a, ty)).ok();
+pub(super) fn negate<'a>(a: &Items<'a, i64>, ty: Type) -> Result<Items<'a, i64>, RowError> {
+    let negated = |a| i64::try_from(-widen(a, ty)).ok();
     checked(a, a, |a, _| negated(a)).map_err(|nth| {
-        let what = format!("-({})", wide(a.values[nth], ty));
-        Fault { place: nth, error: out_of_range("BIGINT", &what) }
+        let expr = format!("-({})", widen(a.values[nth], ty));
+        RowError { position: nth, error: out_of_range("BIGINT", &expr) }
     })
 }
 
 /// Widens a signed or unsigned integer to `i128`, preserving its numeric value.
 #[inline]
-pub(super) fn wide(value: i64, ty: Type) -> i128 {
+pub(super) fn widen(value: i64, ty: Type) -> i128 {
     if ty == Type::Uint { i128::from(value as u64) } else { i128::from(value) }
 }
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
-use super::arithmetic::{either_null, wide};
+use super::arithmetic::{either_null, widen};
 use super::function::Comparison;
 use super::vector::{Items, Vector};
 use crate::value::Type;
@@ -18,7 +18,7 @@ pub(super) fn ints<'a>(
     match types {
         [Type::Uint, Type::Uint] => compare(comparison, a, b, |a, b| (*a as u64).cmp(&(*b as u64))),
         [a_type, b_type] if a_type != b_type => {
-            compare(comparison, a, b, |a, b| wide(*a, a_type).cmp(&wide(*b, b_type)))
+            compare(comparison, a, b, |a, b| widen(*a, a_type).cmp(&widen(*b, b_type)))
         }
         _ => compare(comparison, a, b, i64::cmp),
     }

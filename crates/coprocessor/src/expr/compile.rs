@@ -41,7 +41,7 @@ struct Call<'p> {
     types: [Type; 2],
     can_fail: bool,
     /// The index of the [`Step::Narrow`] that guards the current operand, if any.
-    only: Option<usize>,
+    narrow_step: Option<usize>,
     /// For `IN (...)`, the index of the step reserved for the lookup, and the constants collected
     /// for it.
     list: Option<(usize, List<'p>)>,
@@ -62,8 +62,10 @@ impl<'p> Program<'p> {
             let mut done = None;
             if node.tp == ExprType::ScalarFunc as i32 {
                 if calls.len() == EXPRESSION_DEPTH_MAX {
-                    let why = format!("expression exceeds the maximum nesting depth of {EXPRESSION_DEPTH_MAX}");
-                    return Err(Error::Invalid(why));
+                    let message = format!(
+                        "expression exceeds the maximum nesting depth of {EXPRESSION_DEPTH_MAX}"
+                    );
+                    return Err(Error::Invalid(message));
                 }
                 calls.push(Call::open(&node)?);
             } else {
@@ -76,7 +78,8 @@ impl<'p> Program<'p> {
             }
             next = loop {
                 let Some(call) = calls.last_mut() else {
-                    break 'whole done.expect("root operand must be compiled when the call stack is empty");
+                    break 'whole done
+                        .expect("root operand must be compiled when the call stack is empty");
                 };
                 if let Some(operand) = done.take() {
                     call.accept(operand, &mut steps);
@@ -120,7 +123,7 @@ impl<'p> Call<'p> {
             operands: 0,
             types: [Type::Int; 2],
             can_fail: function.can_fail(),
-            only: None,
+            narrow_step: None,
             list: None,
         })
     }
@@ -131,9 +134,9 @@ impl<'p> Call<'p> {
             steps.push(Step::Constant(Vector::Int(Items::of(vec![0]))));
             self.begin_list(steps);
         }
-        if let Some((depth, when)) = self.function.counts_when(self.operands) {
-            self.only = Some(steps.len());
-            steps.push(Step::Only(depth, when));
+        if let Some((depth, when)) = self.function.guard(self.operands) {
+            self.narrow_step = Some(steps.len());
+            steps.push(Step::Narrow(depth, when));
         }
     }
 
@@ -148,11 +151,11 @@ impl<'p> Call<'p> {
             if let Some(Step::Constant(constant)) = steps.pop() {
                 list.add(constant, ty);
             }
-            steps.truncate(self.only.take().unwrap_or(steps.len()));
+            steps.truncate(self.narrow_step.take().unwrap_or(steps.len()));
         } else {
-            match self.only.take() {
-                Some(_) if can_fail => steps.push(Step::Everywhere),
-                Some(only) => steps[only] = Step::Pass,
+            match self.narrow_step.take() {
+                Some(_) if can_fail => steps.push(Step::Restore),
+                Some(narrow_step) => steps[narrow_step] = Step::Noop,
                 None => {}
             }
             if self.list.is_some() {
@@ -175,7 +178,7 @@ impl<'p> Call<'p> {
     /// Reserves a step for looking up the following constants of `IN (...)`.
     fn begin_list(&mut self, steps: &mut Vec<Step<'p>>) {
         self.list = Some((steps.len(), List::new(self.types[0])));
-        steps.push(Step::Pass);
+        steps.push(Step::Noop);
     }
 
     fn end_list(&mut self, steps: &mut [Step<'p>]) {
@@ -188,7 +191,10 @@ impl<'p> Call<'p> {
     fn close(mut self, steps: &mut Vec<Step<'p>>) -> Result<Operand> {
         if !self.function.takes(self.operands) {
             let name = self.signature.as_str_name();
-            return Err(Error::Invalid(format!("wrong number of arguments for {name}: {}", self.operands)));
+            return Err(Error::Invalid(format!(
+                "wrong number of arguments for {name}: {}",
+                self.operands
+            )));
         }
         if self.function == Function::In {
             self.end_list(steps);

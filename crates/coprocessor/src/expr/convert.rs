@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use super::Fault;
+use super::RowError;
 use super::vector::{Items, Vector};
 use crate::context::Context;
 use crate::value::{Kind, Type};
@@ -20,28 +20,33 @@ pub(super) fn convert<'a>(
     from: Type,
     to: Kind,
     cx: &mut Context<'_>,
-) -> Result<Vector<'a>, Fault> {
-    let mut told = Ok(());
-    let converted = convert_noting(vector, from, to, &mut |nth, ty, text| {
-        if told.is_ok() {
-            told = cx.truncated(ty, text).map_err(|error| Fault { place: nth, error });
+) -> Result<Vector<'a>, RowError> {
+    let mut result = Ok(());
+    let converted = convert_with(vector, from, to, &mut |nth, ty, text| {
+        if result.is_ok() {
+            result = cx.truncated(ty, text).map_err(|error| RowError { position: nth, error });
         }
     });
-    told.map(|()| converted)
+    result.map(|()| converted)
 }
 
 /// Like [`convert`], but returns `None` if the conversion would raise a warning.
 pub(super) fn convert_exactly<'a>(vector: &Vector<'a>, from: Type, to: Kind) -> Option<Vector<'a>> {
     let mut is_exact = true;
-    let converted = convert_noting(vector.clone(), from, to, &mut |_, _, _| is_exact = false);
+    let converted = convert_with(vector.clone(), from, to, &mut |_, _, _| is_exact = false);
     is_exact.then_some(converted)
 }
 
 /// A callback for truncated conversions. Receives the row index, the name of the target type, and
 /// the source string.
-type Note<'n> = dyn FnMut(usize, &str, &[u8]) + 'n;
+type OnTruncate<'n> = dyn FnMut(usize, &str, &[u8]) + 'n;
 
-fn convert_noting<'a>(vector: Vector<'a>, from: Type, to: Kind, note: &mut Note<'_>) -> Vector<'a> {
+fn convert_with<'a>(
+    vector: Vector<'a>,
+    from: Type,
+    to: Kind,
+    on_truncate: &mut OnTruncate<'_>,
+) -> Vector<'a> {
     match (vector, to) {
         (Vector::Int(ints), Kind::Real) if from == Type::Uint => {
             Vector::Real(map(ints, |value| value as u64 as f64))
@@ -58,10 +63,10 @@ fn convert_noting<'a>(vector: Vector<'a>, from: Type, to: Kind, note: &mut Note<
             Vector::Bytes(map(reals, |value| text(text_of_real(value))))
         }
         (Vector::Bytes(texts), Kind::Int) => {
-            Vector::Int(parse(texts, int_of_text, "INTEGER", note))
+            Vector::Int(parse(texts, int_of_text, "INTEGER", on_truncate))
         }
         (Vector::Bytes(texts), Kind::Real) => {
-            Vector::Real(parse(texts, real_of_text, "DOUBLE", note))
+            Vector::Real(parse(texts, real_of_text, "DOUBLE", on_truncate))
         }
         (same, _) => same,
     }
@@ -82,13 +87,13 @@ fn parse<'a, T: Clone + Default>(
     texts: Items<'a, Cow<'a, [u8]>>,
     number: impl Fn(&[u8]) -> (T, bool),
     ty: &str,
-    note: &mut Note<'_>,
+    on_truncate: &mut OnTruncate<'_>,
 ) -> Items<'a, T> {
     let mut values = Vec::with_capacity(texts.len());
     for (nth, text) in texts.iter().enumerate() {
-        let (value, is_all) = text.map_or((T::default(), true), |text| number(text));
-        if let (Some(text), false) = (text, is_all) {
-            note(nth, ty, text);
+        let (value, is_exact) = text.map_or((T::default(), true), |text| number(text));
+        if let (Some(text), false) = (text, is_exact) {
+            on_truncate(nth, ty, text);
         }
         values.push(value);
     }
@@ -101,16 +106,16 @@ fn rounded(value: f64) -> i64 {
 }
 
 fn real_of_text(text: &[u8]) -> (f64, bool) {
-    let (number, is_all) = leading_number(text);
+    let (number, is_exact) = leading_number(text);
     let value: f64 = number.parse().unwrap_or(0.0);
-    (value.clamp(f64::MIN, f64::MAX), is_all && value.is_finite())
+    (value.clamp(f64::MIN, f64::MAX), is_exact && value.is_finite())
 }
 
 fn int_of_text(text: &[u8]) -> (i64, bool) {
-    let (number, is_all) = leading_number(text);
+    let (number, is_exact) = leading_number(text);
     if number.contains(['e', 'E']) {
         let value: f64 = number.parse().unwrap_or(0.0);
-        return (rounded(value), is_all && value.abs() < -(i64::MIN as f64));
+        return (rounded(value), is_exact && value.abs() < -(i64::MIN as f64));
     }
     // Parse as an integer, because going through `f64` would lose precision.
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
@@ -120,7 +125,7 @@ fn int_of_text(text: &[u8]) -> (i64, bool) {
     let size = size.unwrap_or(i64::MAX as i128 + 2) + up;
     let value = if number.starts_with('-') { -size } else { size };
     match i64::try_from(value) {
-        Ok(value) => (value, is_all),
+        Ok(value) => (value, is_exact),
         Err(_) => (if value < 0 { i64::MIN } else { i64::MAX }, false),
     }
 }
@@ -171,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_counts_as_the_number_it_begins_with() {
+    fn numeric_strings_convert_exactly() {
         for (text, real, int) in [
             ("", 0.0, 0),
             (" 12 ", 12.0, 12),
@@ -190,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_all_a_number_is_told() {
+    fn inexact_conversions_report_truncation() {
         for (text, real, int) in [
             ("a", 0.0, 0),
             ("-", 0.0, 0),
@@ -211,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_floating_point_number_is_written_as_mysql_does() {
+    fn float_formatting_matches_mysql() {
         for (value, text) in [
             (0.0, "0"),
             (-0.0, "0"),

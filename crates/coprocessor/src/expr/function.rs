@@ -145,7 +145,7 @@ impl Function {
     /// Returns the short-circuit guard of the `nth` operand: the stack depth of an earlier result,
     /// and the condition that it must meet. In rows that do not meet the condition, the operand
     /// must not raise errors or warnings.
-    pub(crate) fn counts_when(self, nth: usize) -> Option<(usize, When)> {
+    pub(crate) fn guard(self, nth: usize) -> Option<(usize, When)> {
         match (self, nth) {
             (Function::And, 1) => Some((0, When::NotFalse)),
             (Function::Or, 1) => Some((0, When::NotTrue)),

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use rustc_hash::FxHashSet;
 
-use super::arithmetic::wide;
+use super::arithmetic::widen;
 use super::vector::{Items, Vector};
 use crate::value::{Kind, Type};
 
@@ -62,7 +62,9 @@ impl<'p> List<'p> {
                 self.has_null |= items.iter().any(|item| item.is_none());
                 values.extend(items.iter().flatten().cloned());
             }
-            (_, other) => unreachable!("constant does not match the kind of the IN list: {other:?}"),
+            (_, other) => {
+                unreachable!("constant does not match the kind of the IN list: {other:?}")
+            }
         }
     }
 
@@ -88,15 +90,15 @@ impl<'p> List<'p> {
         probes: &Items<'_, T>,
         contains: impl Fn(&T) -> bool,
     ) -> Items<'a, i64> {
-        let unless = if self.has_null { None } else { Some(0) };
-        let look_up = |probe| if contains(probe) { Some(1) } else { unless };
+        let no_match = if self.has_null { None } else { Some(0) };
+        let look_up = |probe| if contains(probe) { Some(1) } else { no_match };
         Items::collect(probes.iter().map(|probe| probe.and_then(look_up)))
     }
 }
 
 /// Converts an integer to type `probe`. Returns `None` if it is out of range.
 fn as_probe(item: i64, ty: Type, probe: Type) -> Option<i64> {
-    let item = wide(item, ty);
+    let item = widen(item, ty);
     if probe == Type::Uint {
         u64::try_from(item).ok().map(|item| item as i64)
     } else {

@@ -63,30 +63,30 @@ enum Step<'p> {
     Nip,
     /// Narrows the active rows to those for which the vector at the given stack depth meets the
     /// condition.
-    Only(usize, When),
+    Narrow(usize, When),
     /// Restores the rows that were active before the matching [`Step::Narrow`].
-    Everywhere,
+    Restore,
     /// Does nothing. Fills the slot of a `Narrow` or `Find` step that turned out to be unnecessary.
-    Pass,
+    Noop,
 }
 
 /// An evaluation error for a specific row.
 #[derive(Debug)]
-pub(crate) struct Fault {
+pub(crate) struct RowError {
     /// The position of the failing row in the batch.
-    pub(crate) place: usize,
+    pub(crate) position: usize,
     pub(crate) error: Error,
 }
 
-impl From<Error> for Fault {
+impl From<Error> for RowError {
     /// Converts an error that applies to the whole batch by attributing it to position 0.
-    fn from(error: Error) -> Fault {
-        Fault { place: 0, error }
+    fn from(error: Error) -> RowError {
+        RowError { position: 0, error }
     }
 }
 
 /// The number of steps between budget checks.
-const STEPS_AT_ONCE: usize = 256;
+const STEPS_PER_CHECK: usize = 256;
 
 impl<'p> Program<'p> {
     /// Returns the result type.
@@ -116,37 +116,40 @@ impl<'p> Program<'p> {
         &'a self,
         batch: &'a Batch,
         cx: &mut Context<'_>,
-    ) -> Result<Vector<'a>, Fault> {
-        let mut places = batch.places();
-        let mut before_only = Vec::new();
+    ) -> Result<Vector<'a>, RowError> {
+        let mut positions = batch.positions();
+        let mut saved = Vec::new();
         let mut stack = Stack(Vec::new());
         for (nth, step) in self.steps.iter().enumerate() {
-            if nth % STEPS_AT_ONCE == STEPS_AT_ONCE - 1 {
+            if nth % STEPS_PER_CHECK == STEPS_PER_CHECK - 1 {
                 cx.check()?;
             }
-            let at_place = |fault: Fault| Fault { place: places.get(fault.place), ..fault };
+            let to_batch_position = |row_error: RowError| RowError {
+                position: positions.get(row_error.position),
+                ..row_error
+            };
             match step {
                 Step::Column(index) => {
-                    stack.push(Vector::of_column(batch.column(*index), &places));
+                    stack.push(Vector::of_column(batch.column(*index), &positions));
                 }
-                Step::Constant(constant) => stack.push(constant.repeat(places.len())),
+                Step::Constant(constant) => stack.push(constant.repeat(positions.len())),
                 Step::Convert(from, to) => {
                     let converted = convert::convert(stack.pop(), *from, *to, cx);
-                    stack.push(converted.map_err(at_place)?);
+                    stack.push(converted.map_err(to_batch_position)?);
                 }
                 Step::Call(function, types) => {
                     let result = call(*function, *types, &mut stack, cx);
-                    stack.push(result.map_err(at_place)?);
+                    stack.push(result.map_err(to_batch_position)?);
                 }
                 Step::Find(list) => {
                     let found = stack.pop().into_ints();
-                    let is_in_list = list.find(stack.under(0));
+                    let is_in_list = list.find(stack.peek(0));
                     stack.push(Vector::Int(compare::or(&found, &is_in_list)));
                 }
                 Step::Match(types) => {
                     let member = stack.pop();
                     let found = stack.pop().into_ints();
-                    let is_member = equal(stack.under(0), &member, *types);
+                    let is_member = equal(stack.peek(0), &member, *types);
                     stack.push(Vector::Int(compare::or(&found, &is_member)));
                 }
                 Step::Nip => {
@@ -154,18 +157,18 @@ impl<'p> Program<'p> {
                     stack.pop();
                     stack.push(top);
                 }
-                Step::Only(depth, when) => {
-                    let these = when.rows(stack.under(*depth));
-                    let only = places.pick(&these);
-                    before_only.push((mem::replace(&mut places, only), these));
+                Step::Narrow(depth, when) => {
+                    let indices = when.rows(stack.peek(*depth));
+                    let narrowed = positions.pick(&indices);
+                    saved.push((mem::replace(&mut positions, narrowed), indices));
                 }
-                Step::Everywhere => {
-                    let (all, these) =
-                        before_only.pop().expect("Restore step must follow a Narrow step");
-                    stack.spread(&these, all.len());
-                    places = all;
+                Step::Restore => {
+                    let (all, indices) =
+                        saved.pop().expect("Restore step must follow a Narrow step");
+                    stack.scatter(&indices, all.len());
+                    positions = all;
                 }
-                Step::Pass => {}
+                Step::Noop => {}
             }
         }
         Ok(stack.pop())
@@ -186,27 +189,27 @@ impl<'a> Stack<'a> {
     }
 
     /// Returns the vector `depth` entries below the top.
-    fn under(&self, depth: usize) -> &Vector<'a> {
+    fn peek(&self, depth: usize) -> &Vector<'a> {
         &self.0[self.0.len() - 1 - depth]
     }
 
-    fn spread(&mut self, places: &[u32], len: usize) {
+    fn scatter(&mut self, positions: &[u32], len: usize) {
         let part = self.pop();
-        self.push(part.spread(places, len));
+        self.push(part.scatter(positions, len));
     }
 }
 
 impl When {
     /// Returns the indices of the values in `vector` that meet the condition.
     fn rows(self, vector: &Vector<'_>) -> Vec<u32> {
-        let is_so = |nth: &usize| match (self, vector) {
+        let matches = |nth: &usize| match (self, vector) {
             (When::Null, vector) => vector.is_null(*nth),
             (When::True, Vector::Int(truth)) => truth.get(*nth).is_some_and(|truth| *truth != 0),
             (When::NotTrue, Vector::Int(truth)) => truth.get(*nth).is_none_or(|truth| *truth == 0),
             (When::NotFalse, Vector::Int(truth)) => truth.get(*nth).is_none_or(|truth| *truth != 0),
             _ => unreachable!("condition must be an integer vector"),
         };
-        (0..vector.len()).filter(is_so).map(|nth| nth as u32).collect()
+        (0..vector.len()).filter(matches).map(|nth| nth as u32).collect()
     }
 }
 
@@ -244,7 +247,7 @@ fn call<'a>(
     types: [Type; 2],
     stack: &mut Stack<'a>,
     cx: &mut Context<'_>,
-) -> Result<Vector<'a>, Fault> {
+) -> Result<Vector<'a>, RowError> {
     use Vector::{Bytes, Int, Real};
 
     let last = stack.pop();

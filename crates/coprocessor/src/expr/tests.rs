@@ -54,11 +54,11 @@ fn call<const N: usize>(signature: Sig, operands: [Expr; N]) -> Expr {
 
 /// Evaluates an expression. Returns its value or MySQL error code, and the warning count.
 fn run(expression: &Expr, settings: Settings) -> (Result<Datum<'static>, i32>, i64) {
-    let mut allowance = Unlimited;
-    let mut cx = Context::new(&mut allowance, settings);
+    let mut budget = Unlimited;
+    let mut cx = Context::new(&mut budget, settings);
     let schema = Rc::new(Schema { source: RowSource::Computed, columns: Vec::new() });
     let mut batch = Batch::new(&schema);
-    batch.push_nothing();
+    batch.push_empty_row();
     let encoded = expression.encode_to_vec();
     let program = Program::compile(&encoded, &schema, &mut cx).unwrap();
     let value = match program.run(&batch, &mut cx) {
@@ -69,8 +69,8 @@ fn run(expression: &Expr, settings: Settings) -> (Result<Datum<'static>, i32>, i
         Ok(Vector::Int(items)) => Ok(Datum::Int(items.values[0])),
         Ok(Vector::Real(items)) => Ok(Datum::Real(items.values[0])),
         Ok(Vector::Bytes(items)) => Ok(Datum::Bytes(Cow::Owned(items.values[0].to_vec()))),
-        Err(Fault { error: Error::Value { code, .. }, .. }) => Err(code),
-        Err(fault) => panic!("{fault:?}"),
+        Err(RowError { error: Error::Value { code, .. }, .. }) => Err(code),
+        Err(row_error) => panic!("{row_error:?}"),
     };
     (value, cx.into_response().warning_count.unwrap_or(0))
 }
@@ -88,7 +88,7 @@ fn bytes(text: &str) -> Result<Datum<'static>, i32> {
 }
 
 #[test]
-fn integers_are_compared_as_what_they_mean() {
+fn mixed_sign_integers_compare_by_value() {
     let big = MAX as u64 + 1;
     for (less, more) in [
         (int(-1), int(0)),
@@ -111,7 +111,7 @@ fn integers_are_compared_as_what_they_mean() {
 }
 
 #[test]
-fn texts_are_compared_byte_by_byte() {
+fn strings_compare_bytewise() {
     assert_eq!(value(call(Sig::EqString, [text("a"), text("A")])), truth(false));
     assert_eq!(value(call(Sig::EqString, [text("a"), text("a ")])), truth(false));
     assert_eq!(value(call(Sig::LtString, [text("Z"), text("a")])), truth(true));
@@ -121,7 +121,7 @@ fn texts_are_compared_byte_by_byte() {
 }
 
 #[test]
-fn a_result_that_does_not_fit_is_an_error() {
+fn arithmetic_overflow_is_an_error() {
     let out_of_range = [
         call(Sig::PlusInt, [int(MAX), int(1)]),
         call(Sig::PlusInt, [int(MIN), int(-1)]),
@@ -151,28 +151,28 @@ fn a_result_that_does_not_fit_is_an_error() {
 }
 
 #[test]
-fn an_error_says_what_was_computed() {
-    let mut allowance = Unlimited;
-    let mut cx = Context::new(&mut allowance, SELECT);
+fn overflow_error_quotes_the_expression() {
+    let mut budget = Unlimited;
+    let mut cx = Context::new(&mut budget, SELECT);
     let ints = |values: &[i64]| Items::of(values.to_vec());
     let sums =
         arithmetic::ints(Operation::Minus, &ints(&[3, 1]), &ints(&[2, 2]), [Type::Uint, Type::Int]);
-    let fault = sums.unwrap_err();
+    let row_error = sums.unwrap_err();
     assert_eq!(
-        (fault.place, fault.error.to_string()),
+        (row_error.position, row_error.error.to_string()),
         (1, "BIGINT UNSIGNED value is out of range in '(1 - 2)'".into())
     );
     let reals = |value| Items::of(vec![value]);
-    let fault = arithmetic::divide(&reals(1e300), &reals(1e-300), &mut cx).unwrap_err();
-    assert!(fault.error.to_string().starts_with("DOUBLE value is out of range"));
+    let row_error = arithmetic::divide(&reals(1e300), &reals(1e-300), &mut cx).unwrap_err();
+    assert!(row_error.error.to_string().starts_with("DOUBLE value is out of range"));
 }
 
 #[test]
-fn a_division_by_zero_is_null_and_a_warning_unless_a_strict_statement_writes() {
+fn division_by_zero_fails_only_strict_writes() {
     let divide = call(Sig::DivideReal, [int(1), real(-0.0)]);
     assert_eq!(run(&divide, SELECT), (Ok(Null), 1));
-    let nothing = call(Sig::DivideReal, [null(), int(0)]);
-    assert_eq!(run(&nothing, SELECT), (Ok(Null), 0));
+    let null_dividend = call(Sig::DivideReal, [null(), int(0)]);
+    assert_eq!(run(&null_dividend, SELECT), (Ok(Null), 0));
 
     let (in_insert, as_warning) = (8, 256);
     let (strict, mode) = (1 << 22, 1 << 27);
@@ -190,7 +190,7 @@ fn a_division_by_zero_is_null_and_a_warning_unless_a_strict_statement_writes() {
 }
 
 #[test]
-fn logic_has_three_values() {
+fn logic_is_three_valued() {
     let (no, yes, unknown) = (|| int(0), || int(-3), null);
     let none = || Ok(Null);
     for (a, b, and, or) in [
@@ -213,7 +213,7 @@ fn logic_has_three_values() {
 }
 
 #[test]
-fn an_operand_that_does_not_count_neither_fails_nor_warns() {
+fn short_circuited_operand_neither_fails_nor_warns() {
     let fails = || call(Sig::PlusInt, [int(MAX), int(1)]);
     let warns = || call(Sig::DivideReal, [int(1), int(0)]);
     for (expression, expected) in [
@@ -236,7 +236,7 @@ fn an_operand_that_does_not_count_neither_fails_nor_warns() {
 }
 
 #[test]
-fn a_list_may_have_null_and_members_that_are_computed() {
+fn in_list_supports_null_and_computed_members() {
     let two = || call(Sig::PlusInt, [int(1), int(1)]);
     for (expression, expected) in [
         (call(Sig::InInt, [int(2), int(1), null(), int(2)]), truth(true)),
@@ -257,7 +257,7 @@ fn a_list_may_have_null_and_members_that_are_computed() {
 }
 
 #[test]
-fn operands_of_another_kind_are_converted() {
+fn operands_are_converted_implicitly() {
     assert_eq!(
         value(call(Sig::EqReal, [uint(u64::MAX), real(18446744073709551615.0)])),
         truth(true)
@@ -265,14 +265,14 @@ fn operands_of_another_kind_are_converted() {
     assert_eq!(value(call(Sig::LtReal, [int(-1), text("-0.5")])), truth(true));
     assert_eq!(value(call(Sig::Length, [uint(u64::MAX)])), Ok(Datum::Int(20)));
     assert_eq!(value(call(Sig::IfNullString, [null(), real(1e15)])), bytes("1e15"));
-    let odd = call(Sig::EqReal, [int(3), text("3 pieces")]);
-    assert_eq!(run(&odd, SELECT), (truth(true), 1));
-    assert_eq!(run(&odd, Settings { flags: 1, ..SELECT }), (truth(true), 0));
-    assert_eq!(run(&odd, Settings { flags: 0, ..SELECT }), (Err(1292), 0));
+    let truncating = call(Sig::EqReal, [int(3), text("3 pieces")]);
+    assert_eq!(run(&truncating, SELECT), (truth(true), 1));
+    assert_eq!(run(&truncating, Settings { flags: 1, ..SELECT }), (truth(true), 0));
+    assert_eq!(run(&truncating, Settings { flags: 0, ..SELECT }), (Err(1292), 0));
 }
 
 #[test]
-fn the_type_that_a_plan_gives_a_result_says_how_it_is_read_on() {
+fn declared_result_type_determines_signedness() {
     // TinySQL declares IF(1, 1, 18446744073709551615) as signed.
     let mut choice = call(Sig::IfInt, [int(0), int(1), uint(u64::MAX)]);
     choice.field_type = Some(FieldType { tp: Some(8), flag: Some(128), ..FieldType::default() });
@@ -282,7 +282,7 @@ fn the_type_that_a_plan_gives_a_result_says_how_it_is_read_on() {
 }
 
 #[test]
-fn conditions_nest_as_deep_as_people_write_them_and_no_deeper() {
+fn expression_depth_is_limited() {
     let encode = |depth: usize| {
         // Encode from the inside out, because the generated types cannot handle this much nesting.
         let mut encoded = int(1).encode_to_vec();
@@ -294,8 +294,8 @@ fn conditions_nest_as_deep_as_people_write_them_and_no_deeper() {
         }
         encoded
     };
-    let mut allowance = Unlimited;
-    let mut cx = Context::new(&mut allowance, SELECT);
+    let mut budget = Unlimited;
+    let mut cx = Context::new(&mut budget, SELECT);
     let schema = Schema { source: RowSource::Computed, columns: Vec::new() };
     assert!(Program::compile(&encode(1000), &schema, &mut cx).is_ok());
     assert!(matches!(Program::compile(&encode(1001), &schema, &mut cx), Err(Error::Invalid(_))));

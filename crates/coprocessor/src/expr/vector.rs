@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::batch::Places;
+use crate::batch::Positions;
 use crate::column::{Column, Values};
 
 /// One value per active row, all of the same kind. Borrows from the source column where possible.
@@ -85,13 +85,13 @@ impl<'a, T: Clone + Default> Items<'a, T> {
 
     /// Scatters the values to `positions` in a new vector of length `len`. The other entries are
     /// placeholders.
-    fn spread(self, places: &[u32], len: usize) -> Items<'a, T> {
+    fn scatter(self, positions: &[u32], len: usize) -> Items<'a, T> {
         let mut values = vec![T::default(); len];
         let mut nulls = Vec::new();
-        for (at, (value, &place)) in self.values.iter().zip(places).enumerate() {
-            values[place as usize] = value.clone();
+        for (at, (value, &position)) in self.values.iter().zip(positions).enumerate() {
+            values[position as usize] = value.clone();
             if self.is_null(at) {
-                nulls.resize(place as usize, false);
+                nulls.resize(position as usize, false);
                 nulls.push(true);
             }
         }
@@ -101,13 +101,16 @@ impl<'a, T: Clone + Default> Items<'a, T> {
 
 impl<'a> Vector<'a> {
     /// Gathers the values of a column at `positions`.
-    pub(crate) fn of_column(column: &'a Column, places: &Places<'_>) -> Vector<'a> {
+    pub(crate) fn of_column(column: &'a Column, positions: &Positions<'_>) -> Vector<'a> {
         match column.values() {
-            Values::Int(values) => Vector::Int(items(values, column.nulls(), places)),
-            Values::Real(values) => Vector::Real(items(values, column.nulls(), places)),
+            Values::Int(values) => Vector::Int(items(values, column.nulls(), positions)),
+            Values::Real(values) => Vector::Real(items(values, column.nulls(), positions)),
             Values::Bytes(values) => Vector::Bytes(Items {
-                values: places.iter().map(|place| Cow::Borrowed(values.get(place))).collect(),
-                nulls: nulls(column.nulls(), places),
+                values: positions
+                    .iter()
+                    .map(|position| Cow::Borrowed(values.get(position)))
+                    .collect(),
+                nulls: nulls(column.nulls(), positions),
             }),
         }
     }
@@ -128,8 +131,8 @@ impl<'a> Vector<'a> {
 
     /// Scatters the values to `positions` in a new vector of length `len`. The other entries are
     /// placeholders.
-    pub(crate) fn spread(self, places: &[u32], len: usize) -> Vector<'a> {
-        map_items!(self, items => items.spread(places, len))
+    pub(crate) fn scatter(self, positions: &[u32], len: usize) -> Vector<'a> {
+        map_items!(self, items => items.scatter(positions, len))
     }
 
     /// Unwraps an integer vector. Panics on any other kind.
@@ -141,19 +144,25 @@ impl<'a> Vector<'a> {
     }
 }
 
-fn items<'a, T: Copy>(values: &'a [T], null: &'a [bool], places: &Places<'_>) -> Items<'a, T> {
-    let values = match places {
-        Places::All(_) => Cow::Borrowed(values),
-        Places::These(places) => places.iter().map(|&place| values[place as usize]).collect(),
+fn items<'a, T: Copy>(
+    values: &'a [T],
+    null: &'a [bool],
+    positions: &Positions<'_>,
+) -> Items<'a, T> {
+    let values = match positions {
+        Positions::All(_) => Cow::Borrowed(values),
+        Positions::Subset(positions) => {
+            positions.iter().map(|&position| values[position as usize]).collect()
+        }
     };
-    Items { values, nulls: nulls(null, places) }
+    Items { values, nulls: nulls(null, positions) }
 }
 
-fn nulls<'a>(nulls: &'a [bool], places: &Places<'_>) -> Cow<'a, [bool]> {
-    match places {
-        Places::These(places) if !nulls.is_empty() => places
+fn nulls<'a>(nulls: &'a [bool], positions: &Positions<'_>) -> Cow<'a, [bool]> {
+    match positions {
+        Positions::Subset(positions) if !nulls.is_empty() => positions
             .iter()
-            .map(|&place| nulls.get(place as usize).is_some_and(|is_null| *is_null))
+            .map(|&position| nulls.get(position as usize).is_some_and(|is_null| *is_null))
             .collect(),
         _ => Cow::Borrowed(nulls),
     }

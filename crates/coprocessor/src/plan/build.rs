@@ -7,14 +7,14 @@ use types::KeyRange;
 
 use super::Request;
 use super::wire::{Fields, Node, next_child};
-use crate::answer::Answer;
 use crate::codec::datum;
 use crate::context::Context;
 use crate::exec::{
-    Aggregate, Aggregation, Call, Chain, Executor, Limit, Order, Projection, Scan, Selection, TopN,
-    Wanted,
+    Aggregate, Aggregation, Call, Chain, Executor, Limit, Order, Projection, Scan, ScanNeeds,
+    Selection, TopN,
 };
 use crate::expr::Program;
+use crate::response::ResponseBuilder;
 use crate::rows::{ColumnInfo, RowSource, Schema};
 use crate::value::{Kind, Type};
 use crate::{Direction, Error, Result};
@@ -28,21 +28,22 @@ pub(super) fn build<'p, 'r>(
     let Some((first, others)) = request.executors.split_first() else {
         return Err(Error::Invalid("plan has no executors".into()));
     };
-    let scanned = Scanned::read(first, cx)?;
-    let mut builder = Builder::new(scanned.schema.clone());
+    let spec = ScanSpec::read(first, cx)?;
+    let mut builder = Builder::new(spec.schema.clone());
     for executor in others {
         cx.grow(size_of::<Box<dyn Executor>>())?;
         builder.add(executor, cx)?;
     }
     let width = builder.schema.columns.len();
     if let Some(offset) = request.output_offsets.iter().find(|offset| width <= **offset) {
-        let why = format!("output offset {offset} is out of range for rows with {width} columns");
-        return Err(Error::Invalid(why));
+        let message =
+            format!("output offset {offset} is out of range for rows with {width} columns");
+        return Err(Error::Invalid(message));
     }
-    let wanted = builder.reads.wanted(&scanned.schema, &request.output_offsets);
-    let Scanned { schema, direction, has_points } = scanned;
-    let scan = Scan::new(schema, ranges, direction, has_points, wanted);
-    Ok((scan, Chain::new(builder.executors, Answer::new(request.output_offsets))))
+    let needs = builder.reads.needs(&spec.schema, &request.output_offsets);
+    let ScanSpec { schema, direction, allows_point_get } = spec;
+    let scan = Scan::new(schema, ranges, direction, allows_point_get, needs);
+    Ok((scan, Chain::new(builder.executors, ResponseBuilder::new(request.output_offsets))))
 }
 
 /// Returns the type of a `tipb::Executor` and the fields of its type-specific message.
@@ -54,7 +55,7 @@ fn executor<'p>(message: &'p [u8]) -> Result<(ExecType, Fields<'p>)> {
         }
     }
     let tp = ExecType::try_from(tp).map_err(|_| Error::Unsupported(format!("executor {tp}")))?;
-    let place = match tp {
+    let body_tag = match tp {
         ExecType::TypeTableScan => 2,
         ExecType::TypeIndexScan => 3,
         ExecType::TypeSelection => 4,
@@ -66,30 +67,35 @@ fn executor<'p>(message: &'p [u8]) -> Result<(ExecType, Fields<'p>)> {
     };
     let mut fields = Fields::of(message);
     while let Some((tag, field)) = fields.next()? {
-        if tag == place {
+        if tag == body_tag {
             return Ok((tp, Fields::of(field.bytes()?)));
         }
     }
-    Err(Error::Invalid(format!("executor {} is missing its type-specific message", tp.as_str_name())))
+    Err(Error::Invalid(format!(
+        "executor {} is missing its type-specific message",
+        tp.as_str_name()
+    )))
 }
 
 /// The parsed parameters of a table or index scan.
-struct Scanned {
+struct ScanSpec {
     schema: Rc<Schema>,
     direction: Direction,
     /// Whether point ranges can be read with a point get. True for tables and unique indexes.
-    has_points: bool,
+    allows_point_get: bool,
 }
 
-impl Scanned {
-    fn read(message: &[u8], cx: &mut Context<'_>) -> Result<Scanned> {
+impl ScanSpec {
+    fn read(message: &[u8], cx: &mut Context<'_>) -> Result<ScanSpec> {
         let (tp, mut fields) = executor(message)?;
         let is_index = match tp {
             ExecType::TypeTableScan => false,
             ExecType::TypeIndexScan => true,
             _ => {
                 let name = tp.as_str_name();
-                return Err(Error::Invalid(format!("first executor must be a table or index scan, got {name}")));
+                return Err(Error::Invalid(format!(
+                    "first executor must be a table or index scan, got {name}"
+                )));
             }
         };
         let (mut table, mut index, mut columns) = (0, 0, Vec::new());
@@ -117,10 +123,10 @@ impl Scanned {
             check_ids(&columns)?;
             RowSource::Record { table }
         };
-        Ok(Scanned {
+        Ok(ScanSpec {
             schema: Rc::new(Schema { source, columns }),
             direction: if is_reverse { Direction::Reverse } else { Direction::Forward },
-            has_points: !is_index || is_unique,
+            allows_point_get: !is_index || is_unique,
         })
     }
 }
@@ -170,7 +176,7 @@ fn check_ids(columns: &[ColumnInfo]) -> Result<()> {
 
 /// Tracks which parts of the scanned rows the executors use.
 #[derive(Default)]
-struct Reads {
+struct ColumnUsage {
     /// The columns read by the first executor after the scan.
     first: Vec<usize>,
     /// The columns read by any executor.
@@ -178,16 +184,16 @@ struct Reads {
     /// Whether an executor buffers whole scanned rows, as TopN does.
     rows: bool,
     /// Whether a projection or aggregation has replaced the scanned rows.
-    is_over: bool,
+    is_replaced: bool,
     /// The row limit, if a limit executor directly follows the scan.
     limit: Option<u64>,
 }
 
-impl Reads {
-    fn wanted(self, schema: &Schema, offsets: &[usize]) -> Wanted {
-        let answered = if self.is_over { &[] } else { offsets };
+impl ColumnUsage {
+    fn needs(self, schema: &Schema, offsets: &[usize]) -> ScanNeeds {
+        let output = if self.is_replaced { &[] } else { offsets };
         let reads = |is_handle| {
-            let mut read = self.all.iter().chain(answered);
+            let mut read = self.all.iter().chain(output);
             read.any(|&index| schema.columns[index].is_handle == is_handle)
         };
         let (cells, handle) = (reads(false), reads(true));
@@ -195,15 +201,15 @@ impl Reads {
         // If the rows are needed downstream, retain them and eagerly decode only the first
         // executor's columns. The other columns are decoded later, for the surviving rows.
         // Otherwise, eagerly decode every column that is read and discard the encoded record.
-        let goes_on = self.rows || !answered.is_empty();
-        let (mut at_once, rows) = match schema.source {
-            RowSource::Record { .. } if goes_on => (self.first, true),
+        let keeps_rows = self.rows || !output.is_empty();
+        let (mut eager_columns, rows) = match schema.source {
+            RowSource::Record { .. } if keeps_rows => (self.first, true),
             RowSource::Record { .. } => (self.all, false),
-            _ => (Vec::new(), goes_on || !self.all.is_empty()),
+            _ => (Vec::new(), keeps_rows || !self.all.is_empty()),
         };
-        at_once.sort_unstable();
-        at_once.dedup();
-        Wanted { at_once, rows, cells, handle, most: self.limit.unwrap_or(u64::MAX) }
+        eager_columns.sort_unstable();
+        eager_columns.dedup();
+        ScanNeeds { eager_columns, rows, cells, handle, limit: self.limit.unwrap_or(u64::MAX) }
     }
 }
 
@@ -212,12 +218,12 @@ struct Builder<'p> {
     /// The input schema of the next executor.
     schema: Rc<Schema>,
     executors: Vec<Box<dyn Executor + 'p>>,
-    reads: Reads,
+    reads: ColumnUsage,
 }
 
 impl<'p> Builder<'p> {
     fn new(schema: Rc<Schema>) -> Builder<'p> {
-        Builder { schema, executors: Vec::new(), reads: Reads::default() }
+        Builder { schema, executors: Vec::new(), reads: ColumnUsage::default() }
     }
 
     fn add(&mut self, message: &'p [u8], cx: &mut Context<'_>) -> Result<()> {
@@ -237,7 +243,7 @@ impl<'p> Builder<'p> {
 
     fn expression(&mut self, message: &'p [u8], cx: &mut Context<'_>) -> Result<Program<'p>> {
         let program = Program::compile(message, &self.schema, cx)?;
-        if !self.reads.is_over {
+        if !self.reads.is_replaced {
             self.reads.all.extend_from_slice(program.columns());
             if self.executors.is_empty() {
                 self.reads.first.extend_from_slice(program.columns());
@@ -247,10 +253,10 @@ impl<'p> Builder<'p> {
     }
 
     /// Switches to a schema of computed columns with the given types, and returns it.
-    fn computes(&mut self, types: impl Iterator<Item = Type>) -> Rc<Schema> {
+    fn set_computed_schema(&mut self, types: impl Iterator<Item = Type>) -> Rc<Schema> {
         let columns = types.map(ColumnInfo::computed).collect();
         self.schema = Rc::new(Schema { source: RowSource::Computed, columns });
-        self.reads.is_over = true;
+        self.reads.is_replaced = true;
         self.schema.clone()
     }
 
@@ -275,7 +281,7 @@ impl<'p> Builder<'p> {
                 expressions.push(self.expression(field.bytes()?, cx)?);
             }
         }
-        let schema = self.computes(expressions.iter().map(Program::ty));
+        let schema = self.set_computed_schema(expressions.iter().map(Program::ty));
         Ok(Projection { expressions, schema })
     }
 
@@ -301,7 +307,7 @@ impl<'p> Builder<'p> {
                 _ => {}
             }
         }
-        self.reads.rows |= !self.reads.is_over;
+        self.reads.rows |= !self.reads.is_replaced;
         Ok(TopN::new(order_by, limit, self.schema.clone()))
     }
 
@@ -336,7 +342,7 @@ impl<'p> Builder<'p> {
             }
         }
         let results = calls.iter().flat_map(|call| call.aggregate.result());
-        let schema = self.computes(results.chain(group_by.iter().map(Program::ty)));
+        let schema = self.set_computed_schema(results.chain(group_by.iter().map(Program::ty)));
         Ok(Aggregation::new(calls, group_by, is_streamed, schema))
     }
 
@@ -366,7 +372,10 @@ impl<'p> Builder<'p> {
         if aggregate.is_count() {
             arguments.retain(|argument| argument.constant().is_none_or(|value| value.is_null(0)));
         } else if arguments.len() != 1 {
-            return Err(Error::Invalid(format!("aggregate function {name} takes 1 argument, got {}", arguments.len())));
+            return Err(Error::Invalid(format!(
+                "aggregate function {name} takes 1 argument, got {}",
+                arguments.len()
+            )));
         }
         Ok(Call { aggregate, arguments })
     }

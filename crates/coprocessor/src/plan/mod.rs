@@ -9,9 +9,9 @@ use prost::Message;
 use proto::tipb::{self, EncodeType};
 use types::{Bytes, KeyRange};
 
-use crate::answer::Answer;
 use crate::context::{Context, Settings};
-use crate::{Allowance, Error, Result, Source};
+use crate::response::ResponseBuilder;
+use crate::{Budget, Error, Result, Source};
 
 use wire::{Field, Fields};
 
@@ -30,15 +30,15 @@ pub fn select(
     plan: Bytes,
     ranges: &[KeyRange],
     source: &mut dyn Source,
-    allowance: &mut dyn Allowance,
+    budget: &mut dyn Budget,
 ) -> Result<Vec<u8>> {
     let request = Request::read(&plan)?;
     if ranges.is_empty() || ranges.iter().any(KeyRange::is_empty) {
         return Err(Error::Invalid("key ranges are missing, or one of them is empty".into()));
     }
-    let mut cx = Context::new(allowance, request.settings);
+    let mut cx = Context::new(budget, request.settings);
     match compute(request, ranges, source, &mut cx) {
-        Ok(answer) => Ok(answer.finish(cx)),
+        Ok(builder) => Ok(builder.finish(cx)),
         Err(Error::Value { code, message }) => {
             let error = tipb::Error { code: Some(code), msg: Some(message) };
             let response = tipb::SelectResponse { error: Some(error), ..cx.into_response() };
@@ -53,10 +53,10 @@ fn compute(
     ranges: &[KeyRange],
     source: &mut dyn Source,
     cx: &mut Context<'_>,
-) -> Result<Answer> {
+) -> Result<ResponseBuilder> {
     let (scan, mut chain) = build::build(request, ranges, cx)?;
     chain.run(scan, source, cx)?;
-    Ok(chain.answer)
+    Ok(chain.response)
 }
 
 /// A `tipb::DAGRequest` whose executors are still encoded.

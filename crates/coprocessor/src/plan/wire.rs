@@ -41,7 +41,9 @@ impl<'p> Fields<'p> {
             WireType::ThirtyTwoBit => Field::Bytes(self.take(4)?),
             WireType::SixtyFourBit => Field::Bytes(self.take(8)?),
             WireType::StartGroup | WireType::EndGroup => {
-                return Err(Error::Invalid("cannot decode plan: protobuf groups are not supported".into()));
+                return Err(Error::Invalid(
+                    "cannot decode plan: protobuf groups are not supported".into(),
+                ));
             }
         };
         Ok(Some((tag, field)))
@@ -49,8 +51,8 @@ impl<'p> Fields<'p> {
 
     fn take(&mut self, len: u64) -> Result<&'p [u8]> {
         let taken = usize::try_from(len).ok().and_then(|len| self.0.split_at_checked(len));
-        let (taken, rest) =
-            taken.ok_or_else(|| Error::Invalid("cannot decode plan: message is truncated".into()))?;
+        let (taken, rest) = taken
+            .ok_or_else(|| Error::Invalid("cannot decode plan: message is truncated".into()))?;
         self.0 = rest;
         Ok(taken)
     }
@@ -60,7 +62,9 @@ impl<'p> Field<'p> {
     pub(crate) fn number(self) -> Result<u64> {
         match self {
             Field::Number(number) => Ok(number),
-            Field::Bytes(_) => Err(Error::Invalid("cannot decode plan: expected a varint field, got bytes".into())),
+            Field::Bytes(_) => {
+                Err(Error::Invalid("cannot decode plan: expected a varint field, got bytes".into()))
+            }
         }
     }
 
@@ -76,7 +80,9 @@ impl<'p> Field<'p> {
     pub(crate) fn bytes(self) -> Result<&'p [u8]> {
         match self {
             Field::Bytes(bytes) => Ok(bytes),
-            Field::Number(_) => Err(Error::Invalid("cannot decode plan: expected a bytes field, got a varint".into())),
+            Field::Number(_) => Err(Error::Invalid(
+                "cannot decode plan: expected a bytes field, got a varint".into(),
+            )),
         }
     }
 }

@@ -63,12 +63,12 @@ fn columns() -> Vec<ColumnInfo> {
     vec![handle, column(2, 3, 0), column(3, 15, 0), column(4, 5, 0), column(5, 8, 32)]
 }
 
-pub(crate) fn about_columns(request: AnalyzeColumnsReq) -> Bytes {
+pub(crate) fn columns_request(request: AnalyzeColumnsReq) -> Bytes {
     let tp = Some(AnalyzeType::TypeColumn.into());
     AnalyzeReq { tp, col_req: Some(request), ..Default::default() }.encode_to_vec().into()
 }
 
-pub(crate) fn about_index(request: AnalyzeIndexReq) -> Bytes {
+pub(crate) fn index_request(request: AnalyzeIndexReq) -> Bytes {
     let tp = Some(AnalyzeType::TypeIndex.into());
     AnalyzeReq { tp, idx_req: Some(request), ..Default::default() }.encode_to_vec().into()
 }
@@ -77,31 +77,31 @@ fn analyze(request: Bytes, ranges: &[KeyRange], pairs: &mut Pairs) -> Result<Vec
     coprocessor::analyze(request, ranges, pairs, &mut Quota(1 << 20))
 }
 
-fn ask_columns(request: AnalyzeColumnsReq, pairs: &mut Pairs) -> AnalyzeColumnsResp {
-    let answer = analyze(about_columns(request), &[records(i64::MIN)], pairs).unwrap();
-    AnalyzeColumnsResp::decode(&answer[..]).unwrap()
+fn analyze_columns(request: AnalyzeColumnsReq, pairs: &mut Pairs) -> AnalyzeColumnsResp {
+    let response = analyze(columns_request(request), &[records(i64::MIN)], pairs).unwrap();
+    AnalyzeColumnsResp::decode(&response[..]).unwrap()
 }
 
 #[test]
-fn statistics_have_the_bytes_of_tinysql() {
+fn statistics_match_tinysql_byte_for_byte() {
     let mut pairs = table();
-    let mut asked = 0;
+    let mut cases = 0;
     for line in TINYSQL.lines().filter(|line| !line.starts_with('#')) {
         let words: Vec<&str> = line.split(' ').collect();
-        let [what, sizes @ .., expected] = &words[..] else { panic!("{line}") };
+        let [target, sizes @ .., expected] = &words[..] else { panic!("{line}") };
         let sizes: Vec<i32> = sizes.iter().map(|size| size.parse().unwrap()).collect();
         let expected = hex(expected);
-        if *what == "index" {
+        if *target == "index" {
             let request = AnalyzeIndexReq {
                 bucket_size: Some(sizes[0].into()),
                 num_columns: Some(2),
                 cmsketch_depth: Some(sizes[1]),
                 cmsketch_width: Some(sizes[2]),
             };
-            let answer = analyze(about_index(request), &[entries()], &mut pairs).unwrap();
+            let response = analyze(index_request(request), &[entries()], &mut pairs).unwrap();
             let read = |bytes: &[u8]| AnalyzeIndexResp::decode(bytes).unwrap();
-            assert_eq!(read(&answer), read(&expected));
-            assert_eq!(answer, expected);
+            assert_eq!(read(&response), read(&expected));
+            assert_eq!(response, expected);
         } else {
             let request = AnalyzeColumnsReq {
                 bucket_size: Some(sizes[0].into()),
@@ -111,19 +111,19 @@ fn statistics_have_the_bytes_of_tinysql() {
                 cmsketch_depth: Some(sizes[2]),
                 cmsketch_width: Some(sizes[3]),
             };
-            let answer = ask_columns(request, &mut pairs);
-            assert_eq!(answer, AnalyzeColumnsResp::decode(&expected[..]).unwrap());
-            assert_eq!(answer.encode_to_vec(), expected);
+            let response = analyze_columns(request, &mut pairs);
+            assert_eq!(response, AnalyzeColumnsResp::decode(&expected[..]).unwrap());
+            assert_eq!(response.encode_to_vec(), expected);
         }
-        asked += 1;
+        cases += 1;
     }
-    assert_eq!(asked, 3);
+    assert_eq!(cases, 3);
 }
 
 #[test]
-fn a_region_in_several_ranges_is_one() {
+fn split_ranges_give_the_same_statistics() {
     let mut pairs = table();
-    let request = about_columns(AnalyzeColumnsReq {
+    let request = columns_request(AnalyzeColumnsReq {
         bucket_size: Some(4),
         sketch_size: Some(10),
         columns_info: columns(),
@@ -138,7 +138,7 @@ fn a_region_in_several_ranges_is_one() {
 }
 
 #[test]
-fn a_sample_is_drawn_from_all_rows_and_keeps_their_order() {
+fn sample_is_uniform_ordered_and_deterministic() {
     let mut pairs = Pairs::default();
     for handle in 0..10_000 {
         pairs.all.insert(key::record_key(TABLE, handle), RowWriter::new().int(2, handle).finish());
@@ -149,9 +149,9 @@ fn a_sample_is_drawn_from_all_rows_and_keeps_their_order() {
         ..Default::default()
     };
     let mut sample = |from| {
-        let request = about_columns(request.clone());
-        let answer = analyze(request, &[records(from)], &mut pairs).unwrap();
-        let [column] = &AnalyzeColumnsResp::decode(&answer[..]).unwrap().collectors[..] else {
+        let request = columns_request(request.clone());
+        let response = analyze(request, &[records(from)], &mut pairs).unwrap();
+        let [column] = &AnalyzeColumnsResp::decode(&response[..]).unwrap().collectors[..] else {
             panic!("expected exactly one column collector");
         };
         let value = |sampled: &Bytes| match Datum::read(&mut &sampled[..]) {
@@ -164,21 +164,24 @@ fn a_sample_is_drawn_from_all_rows_and_keeps_their_order() {
     assert_eq!(first.len(), 400);
     assert!(first.is_sorted_by(|a, b| a < b), "{first:?}");
     for quarter in 0..4 {
-        let drawn = first.iter().filter(|value| *value / 2_500 == quarter).count();
-        assert!((60..140).contains(&drawn), "sample is skewed: {drawn} rows from quarter {quarter}");
+        let sampled_rows = first.iter().filter(|value| *value / 2_500 == quarter).count();
+        assert!(
+            (60..140).contains(&sampled_rows),
+            "sample is skewed: {sampled_rows} rows from quarter {quarter}"
+        );
     }
     assert_eq!(sample(0), first, "the same request must sample the same rows");
     assert_ne!(sample(-1), first, "a different start key must sample different rows");
 }
 
 #[test]
-fn long_values_are_counted_and_not_sampled() {
+fn oversized_values_are_counted_but_not_sampled() {
     let mut pairs = Pairs::default();
     for (handle, len) in [(1, 10), (2, 32_763), (3, 32_764), (4, 100_000)] {
         let row = RowWriter::new().bytes(2, &vec![b'x'; len]).finish();
         pairs.all.insert(key::record_key(TABLE, handle), row);
     }
-    let answer = ask_columns(
+    let response = analyze_columns(
         AnalyzeColumnsReq {
             sample_size: Some(9),
             columns_info: vec![column(2, 252, 0)],
@@ -186,13 +189,15 @@ fn long_values_are_counted_and_not_sampled() {
         },
         &mut pairs,
     );
-    let [column] = &answer.collectors[..] else { panic!("expected exactly one column collector") };
+    let [column] = &response.collectors[..] else {
+        panic!("expected exactly one column collector")
+    };
     assert_eq!(column.count, Some(4));
     assert_eq!(column.samples.iter().map(Bytes::len).collect::<Vec<_>>(), [12, 32_767]);
 }
 
 #[test]
-fn rows_that_are_older_than_a_column_have_its_default() {
+fn missing_column_uses_default_value() {
     let mut default = Vec::new();
     Datum::Int(7).write_value(&mut default);
     let with_default = ColumnInfo { default_val: Some(default.clone().into()), ..column(99, 8, 0) };
@@ -201,9 +206,9 @@ fn rows_that_are_older_than_a_column_have_its_default() {
         columns_info: vec![with_default, column(98, 8, 0)],
         ..Default::default()
     };
-    let answer = ask_columns(request, &mut table());
-    assert_eq!(answer.pk_hist, None);
-    let [with_default, without] = &answer.collectors[..] else { panic!("{answer:?}") };
+    let response = analyze_columns(request, &mut table());
+    assert_eq!(response.pk_hist, None);
+    let [with_default, without] = &response.collectors[..] else { panic!("{response:?}") };
     assert_eq!(
         (with_default.count, &with_default.samples[..]),
         (Some(ROWS), &[default.into()][..])
@@ -212,22 +217,22 @@ fn rows_that_are_older_than_a_column_have_its_default() {
 }
 
 #[test]
-fn an_empty_region_has_empty_statistics() {
+fn empty_region_has_empty_statistics() {
     let request = AnalyzeIndexReq {
         bucket_size: Some(4),
         num_columns: Some(1),
         cmsketch_depth: Some(2),
         cmsketch_width: Some(3),
     };
-    let answer = analyze(about_index(request), &[entries()], &mut Pairs::default()).unwrap();
-    let answer = AnalyzeIndexResp::decode(&answer[..]).unwrap();
-    let histogram = answer.hist.unwrap();
+    let response = analyze(index_request(request), &[entries()], &mut Pairs::default()).unwrap();
+    let response = AnalyzeIndexResp::decode(&response[..]).unwrap();
+    let histogram = response.hist.unwrap();
     assert_eq!((histogram.ndv, histogram.buckets.len()), (Some(0), 0));
-    assert!(answer.cms.unwrap().rows.iter().all(|row| row.counters == [0; 3]));
+    assert!(response.cms.unwrap().rows.iter().all(|row| row.counters == [0; 3]));
 }
 
 #[test]
-fn requests_that_make_no_sense_are_refused() {
+fn invalid_requests_are_rejected() {
     let mut pairs = table();
     let index = |buckets, columns, depth| AnalyzeIndexReq {
         bucket_size: Some(buckets),
@@ -235,32 +240,32 @@ fn requests_that_make_no_sense_are_refused() {
         cmsketch_depth: Some(depth),
         cmsketch_width: Some(1),
     };
-    let endless = AnalyzeIndexReq { cmsketch_width: Some(i32::MAX), ..index(1, 1, i32::MAX) };
-    for request in [index(0, 1, 1), index(-1, 1, 1), index(1, 0, 1), index(1, 1, -1), endless] {
-        let refused = analyze(about_index(request), &[entries()], &mut pairs);
-        assert!(matches!(refused, Err(Error::Invalid(_))), "{refused:?}");
+    let oversized = AnalyzeIndexReq { cmsketch_width: Some(i32::MAX), ..index(1, 1, i32::MAX) };
+    for request in [index(0, 1, 1), index(-1, 1, 1), index(1, 0, 1), index(1, 1, -1), oversized] {
+        let result = analyze(index_request(request), &[entries()], &mut pairs);
+        assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
     }
-    let good = about_index(index(1, 2, 1));
+    let good = index_request(index(1, 2, 1));
     assert!(analyze(good.clone(), &[entries()], &mut pairs).is_ok());
     for ranges in
         [&[][..], &[records(0)], &[KeyRange::all()], &[entries(), KeyRange::new("b", "a")]]
     {
-        let refused = analyze(good.clone(), ranges, &mut pairs);
-        assert!(matches!(refused, Err(Error::Invalid(_))), "{refused:?}");
+        let result = analyze(good.clone(), ranges, &mut pairs);
+        assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
     }
     let mixed = AnalyzeReq { tp: Some(AnalyzeType::TypeMixed.into()), ..Default::default() };
-    let refused = analyze(mixed.encode_to_vec().into(), &[entries()], &mut pairs);
-    assert_eq!(refused.unwrap_err().to_string(), "analyze type TypeMixed is not supported");
+    let result = analyze(mixed.encode_to_vec().into(), &[entries()], &mut pairs);
+    assert_eq!(result.unwrap_err().to_string(), "analyze type TypeMixed is not supported");
     // The keys hold only three datums: two indexed columns and the handle.
-    let refused = analyze(about_index(index(1, 4, 1)), &[entries()], &mut pairs);
-    assert!(matches!(refused, Err(Error::Corrupt { .. })), "{refused:?}");
+    let result = analyze(index_request(index(1, 4, 1)), &[entries()], &mut pairs);
+    assert!(matches!(result, Err(Error::Corrupt { .. })), "{result:?}");
 }
 
 #[test]
-fn memory_is_asked_for_before_it_is_taken() {
+fn memory_budget_is_checked_before_allocating() {
     let mut pairs = table();
     let sketch = |depth, width| {
-        about_index(AnalyzeIndexReq {
+        index_request(AnalyzeIndexReq {
             bucket_size: Some(1),
             num_columns: Some(1),
             cmsketch_depth: Some(depth),
@@ -273,9 +278,10 @@ fn memory_is_asked_for_before_it_is_taken() {
         cmsketch_width: Some(2_048),
         ..Default::default()
     };
-    for (request, range) in [(sketch(1, i32::MAX), entries()), (about_columns(wide), records(0))] {
-        let refused = analyze(request, &[range], &mut pairs);
-        assert!(matches!(refused, Err(Error::GivenUp(_))), "{refused:?}");
+    for (request, range) in [(sketch(1, i32::MAX), entries()), (columns_request(wide), records(0))]
+    {
+        let result = analyze(request, &[range], &mut pairs);
+        assert!(matches!(result, Err(Error::Aborted(_))), "{result:?}");
     }
     // An unlimited sample size retains every row, which exceeds the budget.
     for handle in 0..100 {
@@ -287,9 +293,9 @@ fn memory_is_asked_for_before_it_is_taken() {
         columns_info: vec![column(2, 252, 0)],
         ..Default::default()
     };
-    let refused = analyze(about_columns(all.clone()), &[records(0)], &mut pairs);
-    assert!(matches!(refused, Err(Error::GivenUp(_))), "{refused:?}");
-    let answer =
-        coprocessor::analyze(about_columns(all), &[records(0)], &mut pairs, &mut Unlimited);
-    assert!(3_000_000 < answer.unwrap().len());
+    let result = analyze(columns_request(all.clone()), &[records(0)], &mut pairs);
+    assert!(matches!(result, Err(Error::Aborted(_))), "{result:?}");
+    let response =
+        coprocessor::analyze(columns_request(all), &[records(0)], &mut pairs, &mut Unlimited);
+    assert!(3_000_000 < response.unwrap().len());
 }

@@ -12,7 +12,7 @@ use coprocessor::codec::{
 };
 use fastrand::Rng;
 
-use crate::codec::{in_key, in_value};
+use crate::codec::{encode_key, encode_value};
 
 mod requests;
 
@@ -80,7 +80,7 @@ fn read_datums(mut input: &[u8]) {
             return;
         };
         assert_eq!((taken, skipped), (Ok(&before[..before.len() - input.len()]), input));
-        for write in [in_value, in_key] {
+        for write in [encode_value, encode_key] {
             let written = write(&datum);
             assert_eq!(write(&Datum::read(&mut &written[..]).unwrap()), written, "{datum:?}");
         }
@@ -89,19 +89,19 @@ fn read_datums(mut input: &[u8]) {
 
 fn read_row(value: &[u8]) {
     let Ok(row) = Row::parse(value) else { return };
-    let mut near = 0;
+    let mut hint = 0;
     for id in [0, 1, 2, 3, 6, 256, 300, 301] {
         let cell = row.cell(id);
         // If the column ids are unsorted or duplicated, the result can depend on the hint.
-        let again = row.cell_near(id, &mut near);
-        if let Ok(Cell::Raw(raw)) = again {
+        let hinted = row.cell_with_hint(id, &mut hint);
+        if let Ok(Cell::Raw(raw)) = hinted {
             let _ = (row::int(raw), row::uint(raw), row::real(raw));
             assert!(raw.len() <= value.len());
         }
         // Skip NaN, which does not compare equal to itself.
         let is_nan = matches!(cell, Ok(Cell::Datum(Datum::Real(value))) if value.is_nan());
         if value.first() != Some(&128) && !is_nan {
-            assert_eq!(cell, again);
+            assert_eq!(cell, hinted);
         }
     }
 }
@@ -120,7 +120,7 @@ fn read_key(bytes: &[u8]) {
 }
 
 /// Returns a randomly mutated copy of one of the seeds.
-fn damaged(seeds: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
+fn mutate(seeds: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
     let seed = |rng: &mut Rng| &seeds[rng.usize(..seeds.len())];
     let mut bytes = seed(rng).clone();
     for _ in 0..rng.u8(1..5) {
@@ -168,13 +168,14 @@ impl Drop for Input<'_> {
 }
 
 #[test]
-fn no_bytes_break_what_reads_them() {
-    let inputs: u64 = std::env::var("COPROCESSOR_ARBITRARY_INPUTS")
-        .map_or(400_000, |inputs| inputs.parse().expect("COPROCESSOR_ARBITRARY_INPUTS must be a number"));
+fn decoders_do_not_panic_on_mutated_input() {
+    let inputs: u64 = std::env::var("COPROCESSOR_ARBITRARY_INPUTS").map_or(400_000, |inputs| {
+        inputs.parse().expect("COPROCESSOR_ARBITRARY_INPUTS must be a number")
+    });
     let targets: Vec<Target> = codecs().into_iter().chain(requests::targets()).collect();
     let mut rng = Rng::with_seed(inputs);
     for (_, target) in (0..inputs).zip(targets.iter().cycle()) {
-        let input = Input { name: target.name, bytes: damaged(&target.seeds, &mut rng) };
+        let input = Input { name: target.name, bytes: mutate(&target.seeds, &mut rng) };
         (target.read)(&input.bytes);
     }
     println!("{inputs} inputs read");

@@ -6,10 +6,10 @@ use types::KeyRange;
 
 use crate::{
     oracle::{
-        eval::Trouble,
+        eval::Failure,
         table::{Column, Index, Row, Table, all_entries, all_records},
     },
-    random::{Case, Draw},
+    random::{Case, Generator},
 };
 
 const CAPTURED: &str = include_str!("captured/tinysql.txt");
@@ -55,14 +55,14 @@ fn table_for(plan: &DagRequest) -> Table {
 }
 
 #[test]
-fn plans_of_a_real_tinysql_are_answered() {
+fn captured_tinysql_plans_match_oracle() {
     let plans = captured();
     assert!(20 < plans.len());
-    let (asked, mut answered) = (2 * plans.len(), 0);
+    let (total, mut succeeded) = (2 * plans.len(), 0);
     for (number, (range, bytes)) in plans.into_iter().enumerate() {
         let plan = DagRequest::decode(&bytes[..]).unwrap();
         let table = table_for(&plan);
-        let mut rows = Draw::tame(number as u64).rows(&table, 200);
+        let mut rows = Generator::without_extremes(number as u64).rows(&table, 200);
         if let Some(index) = table.indexes.first().filter(|index| index.unique) {
             let mut keys = std::collections::BTreeSet::new();
             rows.retain(|row: &Row| keys.insert(table.index_entry(index, row).key));
@@ -80,10 +80,13 @@ fn plans_of_a_real_tinysql_are_answered() {
                 ranges,
             };
             let (expected, verdict) = case.run();
-            verdict.unwrap_or_else(|wrong| panic!("plan {number}: {wrong}\n{plan:?}"));
-            answered += usize::from(expected.trouble.is_none());
-            assert!(!matches!(expected.trouble, Some(Trouble::Invalid(_))), "plan {number}");
+            verdict.unwrap_or_else(|mismatch| panic!("plan {number}: {mismatch}\n{plan:?}"));
+            succeeded += usize::from(expected.failure.is_none());
+            assert!(!matches!(expected.failure, Some(Failure::Invalid(_))), "plan {number}");
         }
     }
-    assert!(asked * 9 / 10 <= answered, "only {answered} of {asked} runs are expected to return rows");
+    assert!(
+        total * 9 / 10 <= succeeded,
+        "only {succeeded} of {total} runs are expected to return rows"
+    );
 }

@@ -19,13 +19,13 @@ fn bytes(value: &str) -> Datum<'_> {
     Datum::Bytes(Cow::Borrowed(value.as_bytes()))
 }
 
-pub(crate) fn in_value(datum: &Datum<'_>) -> Vec<u8> {
+pub(crate) fn encode_value(datum: &Datum<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     datum.write_value(&mut out);
     out
 }
 
-pub(crate) fn in_key(datum: &Datum<'_>) -> Vec<u8> {
+pub(crate) fn encode_key(datum: &Datum<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     datum.write_key(&mut out);
     out
@@ -33,7 +33,7 @@ pub(crate) fn in_key(datum: &Datum<'_>) -> Vec<u8> {
 
 /// Each case lists a datum with TinySQL's key encoding and value encoding.
 #[test]
-fn datums_have_the_bytes_of_tinysql() {
+fn datum_encoding_matches_tinysql() {
     let cases = [
         (Datum::Null, "00", "00"),
         (Datum::Int(0), "038000000000000000", "0800"),
@@ -60,8 +60,8 @@ fn datums_have_the_bytes_of_tinysql() {
         (bytes("123456789"), "013132333435363738ff3900000000000000f8", "0212313233343536373839"),
     ];
     for (value, key_bytes, value_bytes) in cases {
-        assert_eq!(in_key(&value), hex(key_bytes), "key encoding of {value:?}");
-        assert_eq!(in_value(&value), hex(value_bytes), "value encoding of {value:?}");
+        assert_eq!(encode_key(&value), hex(key_bytes), "key encoding of {value:?}");
+        assert_eq!(encode_value(&value), hex(value_bytes), "value encoding of {value:?}");
         for encoded in [hex(key_bytes), hex(value_bytes)] {
             assert_eq!(Datum::read(&mut &encoded[..]), Ok(value.clone()));
         }
@@ -69,7 +69,7 @@ fn datums_have_the_bytes_of_tinysql() {
 }
 
 #[test]
-fn damaged_datums_are_refused_and_nothing_is_taken() {
+fn corrupt_datums_are_rejected_without_consuming_input() {
     let cases = [
         ("", DecodeError::Truncated),
         ("08", DecodeError::Truncated),
@@ -136,7 +136,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn datums_come_back(datums in prop::collection::vec(any_datum(), 0..8)) {
+    fn datums_round_trip(datums in prop::collection::vec(any_datum(), 0..8)) {
         for write in [Datum::write_key, Datum::write_value] {
             let mut encoded = Vec::new();
             datums.iter().for_each(|datum| write(datum, &mut encoded));
@@ -152,7 +152,7 @@ proptest! {
     }
 
     #[test]
-    fn keys_are_ordered_as_values_are(
+    fn key_order_matches_value_order(
         a in any_datum(), b in any_datum(), next_a in any_datum(), next_b in any_datum(),
     ) {
         let (key_a, key_b) = (
@@ -169,7 +169,7 @@ proptest! {
     }
 
     #[test]
-    fn rows_come_back(cells in prop::collection::btree_map(
+    fn rows_round_trip(cells in prop::collection::btree_map(
         prop_oneof![1..9_u32, 1..400_u32, any::<u32>()], any_datum(), 0..12,
     )) {
         let mut writer = RowWriter::new();
@@ -184,10 +184,10 @@ proptest! {
         }
         let value = writer.finish();
         let row = Row::parse(&value).unwrap();
-        let mut near = 0;
+        let mut hint = 0;
         for (&id, expected) in &cells {
             let cell = row.cell(id.into()).unwrap();
-            prop_assert_eq!(&row.cell_near(id.into(), &mut near).unwrap(), &cell);
+            prop_assert_eq!(&row.cell_with_hint(id.into(), &mut hint).unwrap(), &cell);
             let read = match (cell, expected) {
                 (Cell::Null, _) => Datum::Null,
                 (Cell::Raw(raw), Datum::Int(_)) => Datum::Int(row::int(raw).unwrap()),
@@ -199,14 +199,14 @@ proptest! {
             prop_assert_eq!(&read, expected);
             let after = i64::from(id) + 1;
             if !cells.contains_key(&(id.wrapping_add(1))) {
-                prop_assert_eq!(row.cell_near(after, &mut near), Ok(Cell::Missing));
+                prop_assert_eq!(row.cell_with_hint(after, &mut hint), Ok(Cell::Missing));
             }
         }
     }
 }
 
 #[test]
-fn rows_have_the_bytes_of_tinysql() {
+fn row_encoding_matches_tinysql() {
     let mut small = RowWriter::new();
     small
         .int(2, 5)
@@ -237,23 +237,23 @@ fn rows_have_the_bytes_of_tinysql() {
 }
 
 #[test]
-fn a_cell_is_found_wherever_the_row_before_had_it() {
+fn cell_lookup_is_correct_with_stale_hint() {
     let mut rows = [RowWriter::new(), RowWriter::new(), RowWriter::new()];
     rows[0].int(1, 1).int(2, 2).int(7, 7);
     rows[1].null(1).null(2).int(7, 7);
     rows[2].int(7, 7);
     let values = rows.map(|row| row.finish());
     for id in [1, 2, 7] {
-        let mut near = usize::MAX;
+        let mut hint = usize::MAX;
         for value in values.iter().chain(values.iter().rev()) {
             let row = Row::parse(value).unwrap();
-            assert_eq!(row.cell_near(id, &mut near), row.cell(id));
+            assert_eq!(row.cell_with_hint(id, &mut hint), row.cell(id));
         }
     }
 }
 
 #[test]
-fn rows_of_pairs_are_read() {
+fn v1_rows_are_decoded() {
     let mut value = Vec::new();
     for datum in
         [Datum::Int(1), bytes("one"), Datum::Int(300), Datum::Null, Datum::Int(-2), Datum::Uint(3)]
@@ -269,12 +269,12 @@ fn rows_of_pairs_are_read() {
 }
 
 #[test]
-fn damaged_rows_are_refused() {
+fn corrupt_rows_are_rejected() {
     assert_eq!(Row::parse(&[]).unwrap_err(), DecodeError::Truncated);
     let value = RowWriter::new().int(1, 1).bytes(2, b"two").finish();
-    for cut in 1..value.len() {
-        let cell = Row::parse(&value[..cut]).and_then(|row| row.cell(2));
-        assert!(cell.is_err(), "truncated to {cut} bytes: {cell:?}");
+    for len in 1..value.len() {
+        let cell = Row::parse(&value[..len]).and_then(|row| row.cell(2));
+        assert!(cell.is_err(), "truncated to {len} bytes: {cell:?}");
     }
     // The first value's end offset is greater than the second's.
     let row = hex("800002000000010209000100616263");
@@ -287,7 +287,7 @@ fn damaged_rows_are_refused() {
 }
 
 #[test]
-fn keys_have_the_bytes_of_tinysql() {
+fn key_encoding_matches_tinysql() {
     let record = key::record_key(45, -7);
     assert_eq!(record, hex("74800000000000002d5f727ffffffffffffff9"));
     assert_eq!(key::record_handle(45, &record), Ok(-7));
@@ -316,7 +316,7 @@ fn keys_have_the_bytes_of_tinysql() {
 }
 
 #[test]
-fn only_entries_of_unique_indexes_have_a_handle_in_their_value() {
+fn only_unique_index_values_hold_a_handle() {
     assert_eq!(key::index_value_handle(&[0xff; 8]), Some(-1));
     assert_eq!(key::index_value_handle(&[0, 0, 0, 0, 0, 0, 1, 2]), Some(258));
     assert_eq!(key::index_value_handle(b"0"), None);

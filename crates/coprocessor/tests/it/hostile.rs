@@ -38,14 +38,14 @@ fn scan(table: &Table) -> Executor {
     table_scan(table.id, infos(table), false)
 }
 
-fn of_table(table: &Table, at: usize) -> Expr {
+fn column_ref(table: &Table, at: usize) -> Expr {
     column(at, table.columns[at].field_type())
 }
 
 #[test]
-fn what_needs_too_much_memory_is_given_up_in_time() {
+fn plans_over_memory_budget_abort_early() {
     let (table, rows) = table(5_000, 1_000);
-    let (id, text) = (|| of_table(&table, 0), || of_table(&table, 1));
+    let (id, text) = (|| column_ref(&table, 0), || column_ref(&table, 1));
     let with = |executors: Vec<Executor>| [vec![scan(&table)], executors].concat();
     let largest = || aggregate(ExprType::Max, table.columns[1].field_type(), vec![text()]);
     let plans = [
@@ -66,8 +66,11 @@ fn what_needs_too_much_memory_is_given_up_in_time() {
     for (name, plan) in plans {
         let meter = Meter::new(2 * MIB);
         match select(plan.encode_to_vec(), &[all_records(1)], &rows, &meter) {
-            Err(Error::GivenUp(_)) => {}
-            other => panic!("{name}: expected the request to abort, got {:?}", other.map(|answer| answer.len())),
+            Err(Error::Aborted(_)) => {}
+            other => panic!(
+                "{name}: expected the request to abort, got {:?}",
+                other.map(|response| response.len())
+            ),
         }
         let held = meter.held.get();
         assert!(held < 16 * MIB, "{name}: held {held} bytes before checking the budget");
@@ -75,35 +78,35 @@ fn what_needs_too_much_memory_is_given_up_in_time() {
 }
 
 #[test]
-fn what_is_large_and_right_is_answered() {
+fn large_valid_plans_succeed() {
     let (table, rows) = table(3_000, 8);
-    let ask = |executors: Vec<Executor>, offsets: Vec<usize>| {
+    let run = |executors: Vec<Executor>, offsets: Vec<usize>| {
         let plan = plan([vec![scan(&table)], executors].concat(), offsets);
         let meter = Meter::new(256 * MIB);
-        let answer = select(plan.encode_to_vec(), &[all_records(1)], &rows, &meter).unwrap();
+        let response = select(plan.encode_to_vec(), &[all_records(1)], &rows, &meter).unwrap();
         assert!(3 <= meter.checks.get(), "only {} budget checks in 3,000 rows", meter.checks.get());
-        crate::oracle::answer::Outcome::read(&answer, plan.output_offsets.len()).unwrap()
+        crate::oracle::outcome::Outcome::read(&response, plan.output_offsets.len()).unwrap()
     };
     let rows_of = |outcome| match outcome {
-        crate::oracle::answer::Outcome::Answer(answer) => answer.rows,
+        crate::oracle::outcome::Outcome::Rows(response) => response.rows,
         other => panic!("{other:?}"),
     };
-    let list = [vec![of_table(&table, 0)], (2_990..52_990).map(int).collect()].concat();
-    let found = ask(vec![selection(vec![call(Sig::InInt, Kind::Int, list)])], vec![0]);
+    let list = [vec![column_ref(&table, 0)], (2_990..52_990).map(int).collect()].concat();
+    let found = run(vec![selection(vec![call(Sig::InInt, Kind::Int, list)])], vec![0]);
     assert_eq!(rows_of(found).len(), 10);
     let text = |number| constant(&Value::text(&format!("{number:08}")), Kind::Text);
-    let list = [vec![of_table(&table, 1)], (2_995..52_995).map(text).collect()].concat();
-    let found = ask(vec![selection(vec![call(Sig::InString, Kind::Int, list)])], vec![0]);
+    let list = [vec![column_ref(&table, 1)], (2_995..52_995).map(text).collect()].concat();
+    let found = run(vec![selection(vec![call(Sig::InString, Kind::Int, list)])], vec![0]);
     assert_eq!(rows_of(found).len(), 5);
-    let last = ask(vec![top_n(vec![(of_table(&table, 0), true)], u64::MAX), limit(1)], vec![0]);
+    let last = run(vec![top_n(vec![(column_ref(&table, 0), true)], u64::MAX), limit(1)], vec![0]);
     assert_eq!(rows_of(last), [[Value::Int(2_999)]]);
     // Use the maximum number of ranges per request.
     let plan = plan(vec![scan(&table)], [0]);
     let ranges: Vec<_> = (0..25_000)
         .map(|handle| crate::oracle::table::point(crate::oracle::table::record_key(1, handle * 2)))
         .collect();
-    let answer = select(plan.encode_to_vec(), &ranges, &rows, &Meter::new(256 * MIB)).unwrap();
-    let found = crate::oracle::answer::Outcome::read(&answer, 1).unwrap();
+    let response = select(plan.encode_to_vec(), &ranges, &rows, &Meter::new(256 * MIB)).unwrap();
+    let found = crate::oracle::outcome::Outcome::read(&response, 1).unwrap();
     assert_eq!(rows_of(found).len(), 1_500);
 }
 
@@ -136,16 +139,16 @@ fn deep(depth: usize, table: &Table) -> Vec<u8> {
 }
 
 #[test]
-fn depth_and_width_end_no_process() {
+fn deep_and_wide_plans_do_not_crash() {
     let (table, rows) = table(10, 8);
-    let ask = |plan: Vec<u8>| select(plan, &[all_records(1)], &rows, &Meter::new(64 * MIB));
-    assert!(ask(deep(40, &table)).is_ok(), "a realistic nesting depth must be accepted");
+    let run = |plan: Vec<u8>| select(plan, &[all_records(1)], &rows, &Meter::new(64 * MIB));
+    assert!(run(deep(40, &table)).is_ok(), "a realistic nesting depth must be accepted");
     for depth in [90, 200, 5_000] {
-        let refused = ask(deep(depth, &table));
-        let is_clean = matches!(refused, Ok(_) | Err(Error::Invalid(_) | Error::Unsupported(_)));
-        assert!(is_clean, "{depth}: {refused:?}");
+        let result = run(deep(depth, &table));
+        let is_clean = matches!(result, Ok(_) | Err(Error::Invalid(_) | Error::Unsupported(_)));
+        assert!(is_clean, "{depth}: {result:?}");
     }
-    assert!(matches!(ask(deep(5_000, &table)), Err(Error::Invalid(_))));
+    assert!(matches!(run(deep(5_000, &table)), Err(Error::Invalid(_))));
     let wide = [
         plan([vec![scan(&table)], vec![limit(9); 50_000]].concat(), [0]),
         plan([vec![scan(&table)], vec![selection(vec![int(1); 100_000])]].concat(), [0]),
@@ -154,19 +157,19 @@ fn depth_and_width_end_no_process() {
         plan(vec![scan(&table), top_n(vec![(int(1), false); 100_000], 5)], [0]),
     ];
     for (number, plan) in wide.into_iter().enumerate() {
-        match ask(plan.encode_to_vec()) {
-            Ok(_) | Err(Error::Invalid(_) | Error::Unsupported(_) | Error::GivenUp(_)) => {}
+        match run(plan.encode_to_vec()) {
+            Ok(_) | Err(Error::Invalid(_) | Error::Unsupported(_) | Error::Aborted(_)) => {}
             Err(other) => panic!("plan {number}: {other:?}"),
         }
     }
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_by_its_name() {
+fn invalid_plans_are_rejected_and_unsupported_features_named() {
     let (table, rows) = table(10, 8);
-    let ask = |plan: DagRequest, ranges: &[types::KeyRange]| {
-        let answer = select(plan.encode_to_vec(), ranges, &rows, &Meter::new(MIB));
-        match answer {
+    let run = |plan: DagRequest, ranges: &[types::KeyRange]| {
+        let response = select(plan.encode_to_vec(), ranges, &rows, &Meter::new(MIB));
+        match response {
             Err(error @ (Error::Invalid(_) | Error::Unsupported(_))) => error.to_string(),
             other => panic!("{plan:?}: {other:?}"),
         }
@@ -197,22 +200,22 @@ fn what_makes_no_sense_is_refused_by_its_name() {
             "GroupConcat",
         ),
     ] {
-        let message = ask(plan, &all);
+        let message = run(plan, &all);
         assert!(message.contains(name), "{name}: {message}");
     }
-    ask(plan(vec![], [0]), &all);
-    ask(plan(vec![limit(1)], [0]), &all);
-    ask(plan(vec![scan(&table), executor(ExecType::TypeSelection)], [0]), &all);
-    ask(plan(vec![scan(&table)], [2]), &all);
-    ask(conditions(column(9, table.columns[0].field_type())), &all);
-    ask(conditions(call(Sig::PlusInt, Kind::Int, vec![int(1)])), &all);
-    ask(plan(vec![scan(&table)], [0]), &[]);
+    run(plan(vec![], [0]), &all);
+    run(plan(vec![limit(1)], [0]), &all);
+    run(plan(vec![scan(&table), executor(ExecType::TypeSelection)], [0]), &all);
+    run(plan(vec![scan(&table)], [2]), &all);
+    run(conditions(column(9, table.columns[0].field_type())), &all);
+    run(conditions(call(Sig::PlusInt, Kind::Int, vec![int(1)])), &all);
+    run(plan(vec![scan(&table)], [0]), &[]);
     let backwards = types::KeyRange::new(all[0].end.clone(), all[0].start.clone());
-    ask(plan(vec![scan(&table)], [0]), &[backwards]);
+    run(plan(vec![scan(&table)], [0]), &[backwards]);
 }
 
 #[test]
-fn damaged_plans_end_no_process() {
+fn corrupt_plans_do_not_crash() {
     let (_, rows) = table(100, 8);
     let mut rng = fastrand::Rng::with_seed(20);
     let plans = captured();

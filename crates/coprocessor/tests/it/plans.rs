@@ -41,8 +41,8 @@ type Fallible<T> = Result<T, Box<dyn StdError>>;
 
 #[test]
 fn scripts() {
-    let folder = std::fs::read_dir("tests/golden/plans").unwrap();
-    let mut scripts: Vec<_> = folder.map(|entry| entry.unwrap().path()).collect();
+    let dir = std::fs::read_dir("tests/golden/plans").unwrap();
+    let mut scripts: Vec<_> = dir.map(|entry| entry.unwrap().path()).collect();
     scripts.sort();
     assert!(15 <= scripts.len(), "found only {} scripts", scripts.len());
     for script in scripts {
@@ -61,38 +61,39 @@ impl Runner for Script {
     type Command = goldenscript::Command;
 
     fn run(&mut self, line: &Self::Command, _: &goldenscript::Context) -> Fallible<String> {
-        let (word, rest) = line.name.split_once(' ').ok_or("command must have at least two words")?;
-        let answer = match word {
+        let (word, rest) =
+            line.name.split_once(' ').ok_or("command must have at least two words")?;
+        let output = match word {
             "row" => {
                 self.store.add(rest)?;
                 return Ok(String::new());
             }
             "reads" => {
                 let (plan, ranges) = language::plan(rest)?;
-                let answer = self.ask(&plan, &ranges)?;
-                format!("{answer}  ({})\n", self.store.take_trace())
+                let output = self.run_plan(&plan, &ranges)?;
+                format!("{output}  ({})\n", self.store.take_trace())
             }
             "captured" => {
                 let plan = DagRequest::decode(&language::hex(rest)?[..])?;
-                self.ask(&plan, &[store::all_of(&plan)])?
+                self.run_plan(&plan, &[store::all_of(&plan)])?
             }
             _ => {
                 let (plan, ranges) = language::plan(&line.name)?;
-                self.ask(&plan, &ranges)?
+                self.run_plan(&plan, &ranges)?
             }
         };
-        Ok(format!("{}\n{answer}", line.name))
+        Ok(format!("{}\n{output}", line.name))
     }
 }
 
 impl Script {
     /// Runs a plan and formats its response.
-    fn ask(&mut self, plan: &DagRequest, ranges: &[KeyRange]) -> Fallible<String> {
+    fn run_plan(&mut self, plan: &DagRequest, ranges: &[KeyRange]) -> Fallible<String> {
         self.store.take_trace();
         let encoded = plan.encode_to_vec();
-        let answer =
+        let response =
             match coprocessor::select(encoded.into(), ranges, &mut self.store, &mut Unlimited) {
-                Ok(answer) => SelectResponse::decode(&answer[..])?,
+                Ok(response) => SelectResponse::decode(&response[..])?,
                 Err(
                     error @ (Error::Invalid(_) | Error::Unsupported(_) | Error::Corrupt { .. }),
                 ) => {
@@ -100,28 +101,29 @@ impl Script {
                 }
                 Err(error) => return Err(error.into()),
             };
-        let mut drawn = String::new();
-        for chunk in &answer.chunks {
+        let mut output = String::new();
+        for chunk in &response.chunks {
             let mut rest = chunk.rows_data();
             while !rest.is_empty() {
-                let row = plan.output_offsets.iter().map(|_| Datum::read(&mut rest).map(draw));
-                writeln!(drawn, "  {}", row.collect::<Result<Vec<_>, _>>()?.join(" "))?;
+                let row =
+                    plan.output_offsets.iter().map(|_| Datum::read(&mut rest).map(format_datum));
+                writeln!(output, "  {}", row.collect::<Result<Vec<_>, _>>()?.join(" "))?;
             }
         }
-        if let Some(error) = &answer.error {
-            writeln!(drawn, "  error {}: {}", error.code(), error.msg())?;
+        if let Some(error) = &response.error {
+            writeln!(output, "  error {}: {}", error.code(), error.msg())?;
         }
-        for warning in &answer.warnings {
-            writeln!(drawn, "  warning {}: {}", warning.code(), warning.msg())?;
+        for warning in &response.warnings {
+            writeln!(output, "  warning {}: {}", warning.code(), warning.msg())?;
         }
-        if answer.warnings.len() as i64 != answer.warning_count() {
-            writeln!(drawn, "  {} warnings in all", answer.warning_count())?;
+        if response.warnings.len() as i64 != response.warning_count() {
+            writeln!(output, "  {} warnings in all", response.warning_count())?;
         }
-        Ok(if drawn.is_empty() { "  nothing\n".into() } else { drawn })
+        Ok(if output.is_empty() { "  nothing\n".into() } else { output })
     }
 }
 
-fn draw(datum: Datum<'_>) -> String {
+fn format_datum(datum: Datum<'_>) -> String {
     match datum {
         Datum::Null => "NULL".into(),
         Datum::Int(value) => value.to_string(),

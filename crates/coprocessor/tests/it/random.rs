@@ -4,11 +4,11 @@
 //! `COPROCESSOR_PLANS` sets the number of plans, and `COPROCESSOR_SEED` runs a single seed. A
 //! failing case is shrunk before it is printed.
 
-mod draw;
 mod expressions;
+mod generator;
 mod plans;
 mod show;
-mod smaller;
+mod shrink;
 mod tables;
 
 use std::{collections::BTreeSet, env, panic};
@@ -16,7 +16,7 @@ use std::{collections::BTreeSet, env, panic};
 use proto::tipb::DagRequest;
 use types::KeyRange;
 
-pub(crate) use draw::Draw;
+pub(crate) use generator::Generator;
 
 use crate::{
     oracle::{
@@ -48,44 +48,46 @@ impl Case {
         entries.retain(|entry| !self.locked.contains(&entry.key));
         let expected = expect(&self.plan, &self.ranges, &entries, &self.locked);
         let pairs = pairs(&entries, &self.locked);
-        let answer = panic::catch_unwind(|| {
+        let actual = panic::catch_unwind(|| {
             outcome(&self.plan, &self.ranges, &pairs, &Meter::new(usize::MAX))
         });
-        let answer = answer.unwrap_or_else(|panic| {
+        let actual = actual.unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
             Err(format!("coprocessor panicked: {}", text.unwrap_or_default()))
         });
-        let verdict = answer.and_then(|answer| expected.judge(&answer));
+        let verdict = actual.and_then(|actual| expected.check(&actual));
         (expected, verdict)
     }
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     env::var(name).ok().map(|text| text.parse().expect("environment variable must be a number"))
 }
 
 #[test]
-fn every_plan_answers_what_a_reader_of_single_rows_finds() {
-    let seeds = match number("COPROCESSOR_SEED") {
+fn random_plans_match_oracle() {
+    let seeds = match env_number("COPROCESSOR_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("COPROCESSOR_PLANS").unwrap_or(PLANS),
+        None => 0..env_number("COPROCESSOR_PLANS").unwrap_or(PLANS),
     };
     let plans = seeds.end - seeds.start;
     let mut seen = BTreeSet::new();
-    let (mut undecided, mut answered) = (0, 0);
+    let (mut unspecified, mut succeeded) = (0, 0);
     for seed in seeds {
-        let case = Draw::new(seed).case();
+        let case = Generator::new(seed).case();
         let (expected, verdict) = case.run();
-        if let Err(wrong) = verdict {
-            let (smaller, wrong) = smaller::smallest(case, wrong);
+        if let Err(mismatch) = verdict {
+            let (shrunk, mismatch) = shrink::smallest(case, mismatch);
             panic!(
-                "{wrong}\n{}\nCOPROCESSOR_SEED={seed} cargo test -p coprocessor --test it random::",
-                show::case(&smaller)
+                "{mismatch}\n\
+                 {}\n\
+                 COPROCESSOR_SEED={seed} cargo test -p coprocessor --test it random::",
+                show::case(&shrunk)
             );
         }
-        undecided += u64::from(expected.is_undecided());
-        answered += u64::from(expected.trouble.is_none());
+        unspecified += u64::from(expected.is_unspecified());
+        succeeded += u64::from(expected.failure.is_none());
         seen.extend(expected.notes.seen);
     }
     if 1_000 <= plans {
@@ -93,7 +95,13 @@ fn every_plan_answers_what_a_reader_of_single_rows_finds() {
         let missing: Vec<_> =
             SIGNATURES.split_whitespace().filter(|name| !names.contains(name)).collect();
         assert!(missing.is_empty(), "functions not covered by any plan: {missing:?}");
-        assert!(undecided < plans / 10, "{undecided} of {plans} plans have an unspecified result");
-        assert!(plans / 2 < answered, "only {answered} of {plans} plans are expected to return rows");
+        assert!(
+            unspecified < plans / 10,
+            "{unspecified} of {plans} plans have an unspecified result"
+        );
+        assert!(
+            plans / 2 < succeeded,
+            "only {succeeded} of {plans} plans are expected to return rows"
+        );
     }
 }

@@ -6,13 +6,13 @@ use std::{
     ops::Bound,
 };
 
-use coprocessor::{Allowance, Direction, Error, Result, Source};
+use coprocessor::{Budget, Direction, Error, Result, Source};
 use prost::Message;
 use proto::tipb::DagRequest;
 use txn::{KeyError, LockInfo, LockKind};
 use types::{Bytes, KeyRange, TimeStamp};
 
-use crate::oracle::{answer::Outcome, table::Entry};
+use crate::oracle::{outcome::Outcome, table::Entry};
 
 /// Stored key-value pairs. A value of `None` marks a locked key.
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
@@ -34,7 +34,7 @@ pub(crate) struct Meter {
     /// budget check.
     pub(crate) read: Cell<usize>,
     since_check: Cell<usize>,
-    has_given_up: Cell<bool>,
+    is_aborted: Cell<bool>,
 }
 
 /// The maximum number of reads allowed between budget checks.
@@ -48,26 +48,29 @@ impl Meter {
             checks: Cell::default(),
             read: Cell::default(),
             since_check: Cell::default(),
-            has_given_up: Cell::default(),
+            is_aborted: Cell::default(),
         }
     }
 
-    fn reads(&self) {
-        assert!(!self.has_given_up.get(), "request kept reading after it was aborted");
+    fn record_read(&self) {
+        assert!(!self.is_aborted.get(), "request kept reading after it was aborted");
         self.read.set(self.read.get() + 1);
         self.since_check.set(self.since_check.get() + 1);
-        assert!(self.since_check.get() <= BATCH_MAX, "request read too many rows without checking its budget");
+        assert!(
+            self.since_check.get() <= BATCH_MAX,
+            "request read too many rows without checking its budget"
+        );
     }
 }
 
-impl Allowance for &Meter {
+impl Budget for &Meter {
     fn check(&mut self, bytes: usize) -> Result<()> {
         self.checks.set(self.checks.get() + 1);
         self.held.set(self.held.get().max(bytes));
         self.since_check.set(0);
         if self.bytes_max < bytes {
-            self.has_given_up.set(true);
-            return Err(Error::GivenUp(format!("memory limit exceeded: {bytes} bytes")));
+            self.is_aborted.set(true);
+            return Err(Error::Aborted(format!("memory limit exceeded: {bytes} bytes")));
         }
         Ok(())
     }
@@ -91,7 +94,7 @@ impl Rows<'_> {
             "read key {} outside the requested ranges",
             types::key::display(key)
         );
-        self.meter.reads();
+        self.meter.record_read();
         value.as_deref().ok_or_else(|| {
             let lock = LockInfo {
                 key: key.to_vec().into(),
@@ -133,7 +136,7 @@ impl Source for Rows<'_> {
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
         let Some((key, value)) = self.pairs.get_key_value(key) else {
-            self.meter.reads();
+            self.meter.record_read();
             return Ok(None);
         };
         self.value(key, value).map(|value| Some(Bytes::copy_from_slice(value)))
@@ -168,9 +171,9 @@ pub(crate) fn outcome(
     match select(plan.encode_to_vec(), ranges, pairs, meter) {
         Ok(response) => Outcome::read(&response, plan.output_offsets.len()),
         Err(Error::Read(txn::Error::Key(KeyError::Locked(_)))) => Ok(Outcome::Locked),
-        Err(Error::Value { code, message }) => Ok(Outcome::Fails { code, message }),
+        Err(Error::Value { code, message }) => Ok(Outcome::EvalError { code, message }),
         Err(error @ (Error::Invalid(_) | Error::Unsupported(_))) => {
-            Ok(Outcome::Refused(error.to_string()))
+            Ok(Outcome::Rejected(error.to_string()))
         }
         Err(error) => Err(format!("{error:?}")),
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coprocessor::{Allowance, Direction, Error, Result, Source};
+use coprocessor::{Budget, Direction, Error, Result, Source};
 use types::{Bytes, KeyRange};
 
 /// An in-memory [`Source`].
@@ -38,8 +38,8 @@ impl Source for Pairs {
 /// A budget that aborts the request above the given number of bytes.
 pub(crate) struct Quota(pub(crate) usize);
 
-impl Allowance for Quota {
+impl Budget for Quota {
     fn check(&mut self, bytes: usize) -> Result<()> {
-        if self.0 < bytes { Err(Error::GivenUp("memory quota exceeded".into())) } else { Ok(()) }
+        if self.0 < bytes { Err(Error::Aborted("memory quota exceeded".into())) } else { Ok(()) }
     }
 }

@@ -6,9 +6,9 @@ use proto::tipb::{Expr, ScalarFuncSig as Sig};
 use crate::{
     oracle::{
         Expected,
-        answer::{Answer, Outcome},
         eval::{DIVISION_BY_ZERO, OUT_OF_RANGE, TRUNCATED},
         expect,
+        outcome::{Outcome, ResultSet},
         plan::{
             self, aggregation, call, column, constant, count, infos, int, limit, projection,
             selection, table_scan, top_n,
@@ -35,7 +35,7 @@ fn one_row() -> (Table, Row) {
     (table, Row { handle: 1, values, format: Format::New })
 }
 
-fn of_row(at: usize) -> Expr {
+fn column_ref(at: usize) -> Expr {
     column(at, one_row().0.columns[at].field_type())
 }
 
@@ -48,23 +48,23 @@ fn evaluate(expr: Expr) -> Outcome {
     let entries = table.entries(&[row]);
     let found = outcome(&plan, &ranges, &pairs(&entries, &[]), &Meter::new(usize::MAX)).unwrap();
     let expected = expect(&plan, &ranges, &entries, &[]);
-    assert!(!expected.is_undecided(), "{:?}", expected.trouble);
-    expected.judge(&found).unwrap_or_else(|wrong| panic!("{wrong}: {plan:?}"));
+    assert!(!expected.is_unspecified(), "{:?}", expected.failure);
+    expected.check(&found).unwrap_or_else(|mismatch| panic!("{mismatch}: {plan:?}"));
     found
 }
 
 #[test]
-fn expressions_have_the_values_that_mysql_gives_them() {
-    let minus_one = || of_row(0);
-    let largest = || of_row(1);
-    let zero = || of_row(2);
-    let text = || of_row(3);
-    let null = || of_row(4);
+fn expression_results_match_mysql() {
+    let minus_one = || column_ref(0);
+    let largest = || column_ref(1);
+    let zero = || column_ref(2);
+    let text = || column_ref(3);
+    let null = || column_ref(4);
     let real = |real: f64| constant(&Value::Real(real), Kind::Real);
     let int_call = |sig, children| call(sig, Kind::Int, children);
     let yes = Value::Int(1);
     let no = Value::Int(0);
-    let right = [
+    let cases = [
         // A negative signed integer is less than any unsigned integer.
         (int_call(Sig::LtInt, vec![minus_one(), largest()]), &yes, None),
         (int_call(Sig::EqInt, vec![minus_one(), largest()]), &no, None),
@@ -108,11 +108,11 @@ fn expressions_have_the_values_that_mysql_gives_them() {
             None,
         ),
     ];
-    for (expr, value, warning) in right {
-        let Outcome::Answer(answer) = evaluate(expr.clone()) else { panic!("{expr:?} must succeed") };
-        assert_eq!(answer.rows, [[value.clone()]], "{expr:?}");
+    for (expr, value, warning) in cases {
+        let Outcome::Rows(result) = evaluate(expr.clone()) else { panic!("{expr:?} must succeed") };
+        assert_eq!(result.rows, [[value.clone()]], "{expr:?}");
         assert_eq!(
-            answer.warnings,
+            result.warnings,
             warning.map(|code| (code, 1)).into_iter().collect(),
             "{expr:?}"
         );
@@ -124,18 +124,21 @@ fn expressions_have_the_values_that_mysql_gives_them() {
         (int_call(Sig::UnaryMinusInt, vec![largest()]), "BIGINT"),
         (call(Sig::MultiplyReal, Kind::Real, vec![real(1e200), real(1e200)]), "DOUBLE"),
     ];
-    for (expr, what) in too_large {
-        let Outcome::Fails { code, message } = evaluate(expr.clone()) else {
+    for (expr, type_name) in too_large {
+        let Outcome::EvalError { code, message } = evaluate(expr.clone()) else {
             panic!("{expr:?} must fail")
         };
         assert_eq!(code, OUT_OF_RANGE);
-        assert!(message.starts_with(&format!("{what} value is out of range in '")), "{message}");
+        assert!(
+            message.starts_with(&format!("{type_name} value is out of range in '")),
+            "{message}"
+        );
     }
 }
 
 /// Returns the oracle's expectation and a correct result for a TopN over three rows. Two rows tie
 /// on the sort key, and the third is NULL.
-fn planted() -> (Expected, Answer) {
+fn top_n_fixture() -> (Expected, ResultSet) {
     let table =
         Table { id: 1, columns: vec![Column::new(1, 8, 0)], handle: None, indexes: Vec::new() };
     let row = |(handle, value)| Row { handle, values: vec![Some(value)], format: Format::New };
@@ -155,37 +158,40 @@ fn planted() -> (Expected, Answer) {
     let rows = [(7, 3), (7, 1)].map(|(value, id)| vec![Value::Int(value), Value::Int(id)]);
     let last = vec![Value::Null, Value::Int(2)];
     let rows = rows.into_iter().chain([last]).collect();
-    (expected, Answer { rows, warnings: [(DIVISION_BY_ZERO, 2)].into() })
+    (expected, ResultSet { rows, warnings: [(DIVISION_BY_ZERO, 2)].into() })
 }
 
 #[test]
-fn the_oracle_finds_every_planted_mistake() {
-    let (expected, right) = planted();
-    expected.judge(&Outcome::Answer(right)).unwrap();
-    let mistakes: [fn(&mut Answer); 6] = [
-        |answer| drop(answer.rows.pop()),
-        |answer| answer.rows.push(answer.rows[0].clone()),
-        |answer| answer.rows[0] = answer.rows[1].clone(),
-        |answer| answer.rows.swap(1, 2),
-        |answer| answer.rows[2][0] = Value::Int(0),
-        |answer| answer.warnings.clear(),
+fn oracle_detects_injected_errors() {
+    let (expected, correct) = top_n_fixture();
+    expected.check(&Outcome::Rows(correct)).unwrap();
+    let mistakes: [fn(&mut ResultSet); 6] = [
+        |result| drop(result.rows.pop()),
+        |result| result.rows.push(result.rows[0].clone()),
+        |result| result.rows[0] = result.rows[1].clone(),
+        |result| result.rows.swap(1, 2),
+        |result| result.rows[2][0] = Value::Int(0),
+        |result| result.warnings.clear(),
     ];
     for (number, mistake) in mistakes.into_iter().enumerate() {
-        let (expected, mut answer) = planted();
-        mistake(&mut answer);
-        assert!(expected.judge(&Outcome::Answer(answer)).is_err(), "oracle did not detect injected error {number}");
+        let (expected, mut result) = top_n_fixture();
+        mistake(&mut result);
+        assert!(
+            expected.check(&Outcome::Rows(result)).is_err(),
+            "oracle did not detect injected error {number}"
+        );
     }
-    let fails = Outcome::Fails { code: OUT_OF_RANGE, message: String::new() };
-    for other in [fails, Outcome::Locked, Outcome::Refused(String::new())] {
-        assert!(planted().0.judge(&other).is_err(), "{other:?}");
+    let fails = Outcome::EvalError { code: OUT_OF_RANGE, message: String::new() };
+    for other in [fails, Outcome::Locked, Outcome::Rejected(String::new())] {
+        assert!(top_n_fixture().0.check(&other).is_err(), "{other:?}");
     }
 }
 
 #[test]
-fn counts_and_limits_of_nothing_are_nothing() {
+fn count_and_limit_handle_boundary_cases() {
     let (table, row) = one_row();
     let scan = || table_scan(table.id, infos(&table), false);
-    for (rows, last, right) in [
+    for (rows, last, expected_rows) in [
         (vec![], aggregation(vec![count()], vec![], false), 0),
         (vec![row.clone()], aggregation(vec![count()], vec![], false), 1),
         (vec![row.clone()], limit(0), 0),
@@ -194,7 +200,7 @@ fn counts_and_limits_of_nothing_are_nothing() {
         let plan = plan::plan(vec![scan(), last], [0]);
         let pairs = pairs(&table.entries(&rows), &[]);
         let found = outcome(&plan, &[all_records(1)], &pairs, &Meter::new(usize::MAX)).unwrap();
-        let Outcome::Answer(answer) = found else { panic!("{found:?}") };
-        assert_eq!(answer.rows.len(), right, "{plan:?}");
+        let Outcome::Rows(result) = found else { panic!("{found:?}") };
+        assert_eq!(result.rows.len(), expected_rows, "{plan:?}");
     }
 }

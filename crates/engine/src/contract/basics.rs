@@ -9,7 +9,7 @@ use runtime::Rng;
 use types::{ErrorClass, KeyRange};
 
 use super::{Subject, get, keys, pairs, put};
-use crate::{Engine, Error, Family, KEY_BYTES_MAX, WriteBatch};
+use crate::{ColumnFamily, Engine, Error, KEY_BYTES_MAX, WriteBatch};
 
 /// Checks that one batch can write the same key to every column family, and that an older snapshot
 /// sees none of it.
@@ -17,11 +17,11 @@ pub fn batch_spans_column_families(subject: &dyn Subject) {
     let engine = subject.open();
     let before = engine.snapshot().unwrap();
     let mut batch = WriteBatch::new();
-    for family in Family::ALL {
+    for family in ColumnFamily::ALL {
         batch.put(family, "key", family.name());
     }
     engine.write(batch).unwrap();
-    for family in Family::ALL {
+    for family in ColumnFamily::ALL {
         assert_eq!(get(&*engine, family, b"key").unwrap(), family.name());
         assert_eq!(before.get(family, b"key").unwrap(), None);
     }
@@ -32,19 +32,19 @@ pub fn batch_spans_column_families(subject: &dyn Subject) {
 pub fn last_write_to_key_wins(subject: &dyn Subject) {
     let engine = subject.open();
     let mut batch = WriteBatch::new();
-    batch.put(Family::Default, "twice", "1");
-    batch.put(Family::Default, "twice", "2");
-    batch.put(Family::Default, "gone", "1");
-    batch.delete(Family::Default, "gone");
-    batch.delete(Family::Default, "back");
-    batch.put(Family::Default, "back", "1");
+    batch.put(ColumnFamily::Default, "twice", "1");
+    batch.put(ColumnFamily::Default, "twice", "2");
+    batch.put(ColumnFamily::Default, "gone", "1");
+    batch.delete(ColumnFamily::Default, "gone");
+    batch.delete(ColumnFamily::Default, "back");
+    batch.put(ColumnFamily::Default, "back", "1");
     engine.write(batch).unwrap();
     let check = |engine: &dyn Engine| {
-        assert_eq!(get(engine, Family::Default, b"twice").unwrap(), "2");
-        assert_eq!(get(engine, Family::Default, b"gone"), None);
-        assert_eq!(get(engine, Family::Default, b"back").unwrap(), "1");
+        assert_eq!(get(engine, ColumnFamily::Default, b"twice").unwrap(), "2");
+        assert_eq!(get(engine, ColumnFamily::Default, b"gone"), None);
+        assert_eq!(get(engine, ColumnFamily::Default, b"back").unwrap(), "1");
         let snapshot = engine.snapshot().unwrap();
-        assert_eq!(keys(&*snapshot, Family::Default, &KeyRange::all()), ["back", "twice"]);
+        assert_eq!(keys(&*snapshot, ColumnFamily::Default, &KeyRange::all()), ["back", "twice"]);
     };
     check(&*engine);
     drop(engine);
@@ -53,20 +53,20 @@ pub fn last_write_to_key_wins(subject: &dyn Subject) {
     engine.flush().unwrap();
     check(&*engine);
 
-    put(&*engine, Family::Default, b"twice", b"3");
-    assert_eq!(get(&*engine, Family::Default, b"twice").unwrap(), "3");
+    put(&*engine, ColumnFamily::Default, b"twice", b"3");
+    assert_eq!(get(&*engine, ColumnFamily::Default, b"twice").unwrap(), "3");
 }
 
 /// Checks that an empty value is distinct from a missing key, for point reads and iterators, before
 /// and after a flush.
 pub fn empty_value_differs_from_missing_key(subject: &dyn Subject) {
     let engine = subject.open();
-    put(&*engine, Family::Default, b"empty", b"");
+    put(&*engine, ColumnFamily::Default, b"empty", b"");
     for _ in 0..2 {
-        assert_eq!(get(&*engine, Family::Default, b"empty").unwrap(), "");
-        assert_eq!(get(&*engine, Family::Default, b"missing"), None);
+        assert_eq!(get(&*engine, ColumnFamily::Default, b"empty").unwrap(), "");
+        assert_eq!(get(&*engine, ColumnFamily::Default, b"missing"), None);
         let snapshot = engine.snapshot().unwrap();
-        assert_eq!(pairs(&*snapshot, Family::Default), [(b"empty".to_vec(), vec![])]);
+        assert_eq!(pairs(&*snapshot, ColumnFamily::Default), [(b"empty".to_vec(), vec![])]);
         engine.flush().unwrap();
     }
 }
@@ -75,13 +75,13 @@ pub fn empty_value_differs_from_missing_key(subject: &dyn Subject) {
 pub fn deleting_missing_key_succeeds(subject: &dyn Subject) {
     let engine = subject.open();
     let mut batch = WriteBatch::new();
-    batch.delete(Family::Lock, "key");
+    batch.delete(ColumnFamily::Lock, "key");
     engine.write(batch.clone()).unwrap();
-    put(&*engine, Family::Lock, b"key", b"1");
+    put(&*engine, ColumnFamily::Lock, b"key", b"1");
     engine.write(batch.clone()).unwrap();
     engine.write(batch).unwrap();
-    assert_eq!(get(&*engine, Family::Lock, b"key"), None);
-    engine.delete_range(Family::Lock, &KeyRange::all()).unwrap();
+    assert_eq!(get(&*engine, ColumnFamily::Lock, b"key"), None);
+    engine.delete_range(ColumnFamily::Lock, &KeyRange::all()).unwrap();
 }
 
 /// Checks that a batch with an empty or oversized key is rejected entirely and does not poison the
@@ -90,18 +90,18 @@ pub fn invalid_key_length_is_rejected(subject: &dyn Subject) {
     let engine = subject.open();
     for bad in [vec![], vec![b'k'; KEY_BYTES_MAX + 1]] {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Default, "good", "1");
-        batch.put(Family::Default, bad.clone(), "1");
+        batch.put(ColumnFamily::Default, "good", "1");
+        batch.put(ColumnFamily::Default, bad.clone(), "1");
         let error = engine.write(batch).unwrap_err();
         assert!(matches!(error, Error::KeyLength { len } if len == bad.len()), "{error}");
         assert_eq!(error.class(), ErrorClass::Invalid);
         let mut batch = WriteBatch::new();
-        batch.delete(Family::Default, bad.clone());
+        batch.delete(ColumnFamily::Default, bad.clone());
         engine.write(batch).unwrap_err();
-        assert_eq!(get(&*engine, Family::Default, b"good"), None);
-        assert_eq!(get(&*engine, Family::Default, &bad), None);
+        assert_eq!(get(&*engine, ColumnFamily::Default, b"good"), None);
+        assert_eq!(get(&*engine, ColumnFamily::Default, &bad), None);
     }
-    put(&*engine, Family::Default, b"good", b"1");
+    put(&*engine, ColumnFamily::Default, b"good", b"1");
     engine.sync().unwrap();
 }
 
@@ -122,14 +122,14 @@ pub fn keys_can_hold_arbitrary_bytes(subject: &dyn Subject) {
     all.push([vec![b'm'; KEY_BYTES_MAX - 1], vec![0]].concat());
     all.extend((0..=255).map(|byte| vec![b'x', byte]));
     for key in &all {
-        put(&*engine, Family::Write, key, &key[..key.len().min(3)]);
+        put(&*engine, ColumnFamily::Write, key, &key[..key.len().min(3)]);
     }
     all.sort();
     for _ in 0..2 {
         for key in &all {
-            assert_eq!(get(&*engine, Family::Write, key).unwrap(), key[..key.len().min(3)]);
+            assert_eq!(get(&*engine, ColumnFamily::Write, key).unwrap(), key[..key.len().min(3)]);
         }
-        assert_eq!(keys(&*engine.snapshot().unwrap(), Family::Write, &KeyRange::all()), all);
+        assert_eq!(keys(&*engine.snapshot().unwrap(), ColumnFamily::Write, &KeyRange::all()), all);
         engine.flush().unwrap();
     }
 }
@@ -142,13 +142,13 @@ pub fn large_values_round_trip(subject: &dyn Subject) {
     };
     let mut batch = WriteBatch::new();
     for i in 0..5 {
-        batch.put(Family::Default, vec![i], value(i));
+        batch.put(ColumnFamily::Default, vec![i], value(i));
     }
     engine.write(batch).unwrap();
     engine.sync().unwrap();
     for _ in 0..2 {
         for i in 0..5 {
-            assert!(get(&*engine, Family::Default, &[i]).unwrap() == value(i), "value {i}");
+            assert!(get(&*engine, ColumnFamily::Default, &[i]).unwrap() == value(i), "value {i}");
         }
         engine.flush().unwrap();
     }
@@ -159,34 +159,34 @@ pub fn large_values_round_trip(subject: &dyn Subject) {
 pub fn snapshots_are_immutable(subject: &dyn Subject) {
     let engine = subject.open();
     for i in 0..50_u8 {
-        put(&*engine, Family::Default, &[i], b"old");
+        put(&*engine, ColumnFamily::Default, &[i], b"old");
     }
     let snapshot = engine.snapshot().unwrap();
-    let old = pairs(&*snapshot, Family::Default);
+    let old = pairs(&*snapshot, ColumnFamily::Default);
     let check = || {
-        assert_eq!(pairs(&*snapshot, Family::Default), old);
+        assert_eq!(pairs(&*snapshot, ColumnFamily::Default), old);
         for i in 0..60_u8 {
-            assert_eq!(snapshot.get(Family::Default, &[i]).unwrap().is_some(), i < 50);
+            assert_eq!(snapshot.get(ColumnFamily::Default, &[i]).unwrap().is_some(), i < 50);
         }
     };
     for i in 0..60_u8 {
-        put(&*engine, Family::Default, &[i], b"new");
-        assert_eq!(get(&*engine, Family::Default, &[i]).unwrap(), "new");
+        put(&*engine, ColumnFamily::Default, &[i], b"new");
+        assert_eq!(get(&*engine, ColumnFamily::Default, &[i]).unwrap(), "new");
     }
     check();
     engine.flush().unwrap();
     check();
     let mut batch = WriteBatch::new();
-    (0..20_u8).for_each(|i| batch.delete(Family::Default, vec![i]));
+    (0..20_u8).for_each(|i| batch.delete(ColumnFamily::Default, vec![i]));
     engine.write(batch).unwrap();
     check();
     let between = engine.snapshot().unwrap();
-    engine.delete_range(Family::Default, &KeyRange::all()).unwrap();
+    engine.delete_range(ColumnFamily::Default, &KeyRange::all()).unwrap();
     check();
     engine.compact().unwrap();
     check();
-    assert_eq!(pairs(&*between, Family::Default).len(), 40);
-    assert!(pairs(&*engine.snapshot().unwrap(), Family::Default).is_empty());
+    assert_eq!(pairs(&*between, ColumnFamily::Default).len(), 40);
+    assert!(pairs(&*engine.snapshot().unwrap(), ColumnFamily::Default).is_empty());
 }
 
 /// Checks that concurrent changes do not affect an iterator in mid-scan, even after its snapshot
@@ -194,17 +194,20 @@ pub fn snapshots_are_immutable(subject: &dyn Subject) {
 pub fn iterators_ignore_later_writes(subject: &dyn Subject) {
     let engine = subject.open();
     for i in 0..100_u8 {
-        put(&*engine, Family::Default, &[i], &[i]);
+        put(&*engine, ColumnFamily::Default, &[i], &[i]);
     }
-    let mut iter = engine.snapshot().unwrap().iter(Family::Default, &KeyRange::all()).unwrap();
+    let mut iter =
+        engine.snapshot().unwrap().iter(ColumnFamily::Default, &KeyRange::all()).unwrap();
     assert!(iter.seek(&[10]).unwrap());
     for i in 10..100_u8 {
         assert_eq!((iter.key(), iter.value()), (&[i][..], &[i][..]));
         match i {
-            20 => engine.delete_range(Family::Default, &KeyRange::new(vec![15], vec![40])).unwrap(),
+            20 => engine
+                .delete_range(ColumnFamily::Default, &KeyRange::new(vec![15], vec![40]))
+                .unwrap(),
             30 => engine.flush().unwrap(),
-            40 => put(&*engine, Family::Default, &[41, 0], b"between"),
-            50 => (0..100).for_each(|i| put(&*engine, Family::Default, &[i], b"new")),
+            40 => put(&*engine, ColumnFamily::Default, &[41, 0], b"between"),
+            50 => (0..100).for_each(|i| put(&*engine, ColumnFamily::Default, &[i], b"new")),
             _ => {}
         }
         assert_eq!(iter.next().unwrap(), i < 99);
@@ -216,11 +219,11 @@ pub fn iterators_ignore_later_writes(subject: &dyn Subject) {
 /// Checks that snapshots and iterators remain usable after the engine handle is dropped.
 pub fn snapshots_outlive_engine_handle(subject: &dyn Subject) {
     let engine = subject.open();
-    put(&*engine, Family::Meta, b"key", b"value");
+    put(&*engine, ColumnFamily::Meta, b"key", b"value");
     let snapshot = engine.snapshot().unwrap();
     drop(engine);
-    assert_eq!(snapshot.get(Family::Meta, b"key").unwrap().unwrap(), "value");
-    let mut iter = snapshot.iter(Family::Meta, &KeyRange::all()).unwrap();
+    assert_eq!(snapshot.get(ColumnFamily::Meta, b"key").unwrap().unwrap(), "value");
+    let mut iter = snapshot.iter(ColumnFamily::Meta, &KeyRange::all()).unwrap();
     drop(snapshot);
     assert!(iter.seek_to_first().unwrap());
     assert_eq!(iter.value(), b"value");
@@ -237,7 +240,7 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
     let write = |engine: &dyn Engine, number: u64| {
         let mut batch = WriteBatch::new();
         for i in 0..KEYS {
-            for family in Family::ALL {
+            for family in ColumnFamily::ALL {
                 batch.put(family, i.to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
             }
         }
@@ -260,14 +263,19 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
             while !stop.load(Ordering::Relaxed) {
                 let snapshot = engine.snapshot().unwrap();
                 let first: [u8; 8] =
-                    snapshot.get(Family::Write, &[0; 8]).unwrap().unwrap()[..].try_into().unwrap();
+                    snapshot.get(ColumnFamily::Write, &[0; 8]).unwrap().unwrap()[..]
+                        .try_into()
+                        .unwrap();
                 assert!(last <= first, "snapshot regressed from {last:?} to {first:?}");
                 last = first;
                 for _ in 0..2 {
-                    for family in Family::ALL {
+                    for family in ColumnFamily::ALL {
                         let all = pairs(&*snapshot, family);
                         assert_eq!(all.len() as u64, KEYS);
-                        assert!(all.iter().all(|(_, value)| *value == first), "snapshot contains a partial batch");
+                        assert!(
+                            all.iter().all(|(_, value)| *value == first),
+                            "snapshot contains a partial batch"
+                        );
                     }
                 }
             }
@@ -291,17 +299,17 @@ pub fn compaction_removes_overwritten_values(subject: &dyn Subject) {
     for _ in 0..ROUNDS {
         for i in 0..KEYS {
             rng.fill(&mut value);
-            put(&*engine, Family::Default, &[i], &value);
+            put(&*engine, ColumnFamily::Default, &[i], &value);
         }
         engine.flush().unwrap();
     }
     engine.compact().unwrap();
     let found = engine.statistics();
     let tables = found.disk_bytes - found.wal_bytes;
-    let there = u64::from(KEYS) * VALUE_BYTES as u64;
-    assert!(tables <= there * 3 / 2, "SSTs use {tables} bytes for {there} bytes of live data");
-    assert_eq!(pairs(&*engine.snapshot().unwrap(), Family::Default).len(), usize::from(KEYS));
-    assert_eq!(get(&*engine, Family::Default, &[KEYS - 1]).unwrap(), value);
+    let live = u64::from(KEYS) * VALUE_BYTES as u64;
+    assert!(tables <= live * 3 / 2, "SSTs use {tables} bytes for {live} bytes of live data");
+    assert_eq!(pairs(&*engine.snapshot().unwrap(), ColumnFamily::Default).len(), usize::from(KEYS));
+    assert_eq!(get(&*engine, ColumnFamily::Default, &[KEYS - 1]).unwrap(), value);
 }
 
 /// Checks that flushed, synced and unsynced writes all survive a clean shutdown.
@@ -311,13 +319,13 @@ pub fn clean_restart_keeps_all_writes(subject: &dyn Subject) {
         for old in 0..round {
             for i in 0..100_u8 {
                 assert_eq!(
-                    get(&*engine, Family::ALL[i as usize % 4], &[old, i]).unwrap()[..],
+                    get(&*engine, ColumnFamily::ALL[i as usize % 4], &[old, i]).unwrap()[..],
                     [old; 7]
                 );
             }
         }
         for i in 0..100_u8 {
-            put(&*engine, Family::ALL[i as usize % 4], &[round, i], &[round; 7]);
+            put(&*engine, ColumnFamily::ALL[i as usize % 4], &[round, i], &[round; 7]);
         }
         match round {
             0 => engine.flush().unwrap(),
@@ -331,8 +339,8 @@ pub fn clean_restart_keeps_all_writes(subject: &dyn Subject) {
 pub fn statistics_count_batches_and_syncs(subject: &dyn Subject) {
     let engine = subject.open();
     let before = engine.statistics();
-    put(&*engine, Family::Default, b"four", b"sixsix");
-    put(&*engine, Family::Lock, b"four", b"");
+    put(&*engine, ColumnFamily::Default, b"four", b"sixsix");
+    put(&*engine, ColumnFamily::Lock, b"four", b"");
     engine.sync().unwrap();
     engine.sync().unwrap();
     engine.sync().unwrap();

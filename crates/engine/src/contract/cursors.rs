@@ -6,11 +6,11 @@ use runtime::Rng;
 use types::KeyRange;
 
 use super::{Subject, pair, put};
-use crate::{Engine, Error, Family, Iter, KEY_BYTES_MAX, WriteBatch};
+use crate::{ColumnFamily, Engine, Error, Iter, KEY_BYTES_MAX, WriteBatch};
 
 use std::sync::Arc;
 
-const F: Family = Family::Write;
+const F: ColumnFamily = ColumnFamily::Write;
 
 /// Opens an engine with `keys` in [`F`], half of them flushed to SSTs. The adjacent column families
 /// hold an unrelated key.
@@ -21,8 +21,8 @@ fn with_keys(subject: &dyn Subject, keys: &[&str]) -> Arc<dyn Engine> {
             put(&*engine, F, key.as_bytes(), key.as_bytes());
         }
     }
-    put(&*engine, Family::Lock, b"a0", b"");
-    put(&*engine, Family::Meta, b"a0", b"");
+    put(&*engine, ColumnFamily::Lock, b"a0", b"");
+    put(&*engine, ColumnFamily::Meta, b"a0", b"");
     engine.flush().unwrap();
     for (i, key) in keys.iter().enumerate() {
         if i % 2 == 1 {
@@ -214,10 +214,10 @@ pub fn random_iterator_moves_match_model(subject: &dyn Subject) {
         let range = KeyRange::new(start, end);
         let inside: Vec<_> = model.iter().filter(|(key, _)| range.contains(key)).collect();
         let mut iter = snapshot.iter(F, &range).unwrap();
-        let mut place: Option<usize> = None;
+        let mut position: Option<usize> = None;
         for step in 0..60 {
             let key = random_key(&mut rng);
-            let (verb, expected, moved) = match (rng.range(0..10), place) {
+            let (verb, expected, moved) = match (rng.range(0..10), position) {
                 (0..2, _) | (4..10, None) => {
                     ("seek", inside.iter().position(|(k, _)| **k >= key), iter.seek(&key).unwrap())
                 }
@@ -243,7 +243,7 @@ pub fn random_iterator_moves_match_model(subject: &dyn Subject) {
                 found, expected_pair,
                 "seed {seed}, step {step}: {verb} {key:?} in {range:?}"
             );
-            place = expected;
+            position = expected;
         }
     }
 }
@@ -265,7 +265,7 @@ pub fn bounded_iterator_skips_tombstones_or_fails(subject: &dyn Subject) {
             engine.write(batch).unwrap();
         }
         for _ in 0..2 {
-            let mut iter = engine.snapshot().unwrap().iter_briefly(F, &KeyRange::all()).unwrap();
+            let mut iter = engine.snapshot().unwrap().iter_bounded(F, &KeyRange::all()).unwrap();
             for from in [0, removed] {
                 match iter.seek(&key(from)) {
                     Ok(moved) => assert!(moved && iter.key() == key(removed)),

@@ -9,7 +9,7 @@ use std::{
 
 use types::KeyRange;
 
-use crate::{Engine, Error, Family, Result, Snapshot, WriteBatch};
+use crate::{ColumnFamily, Engine, Error, Result, Snapshot, WriteBatch};
 
 /// A function that opens the engine under test in a directory.
 pub type Open = dyn Fn(&Path) -> Result<Arc<dyn Engine>>;
@@ -17,7 +17,7 @@ pub type Open = dyn Fn(&Path) -> Result<Arc<dyn Engine>>;
 /// Writes batch `number`, which has three keys in each column family.
 pub fn write_numbered(engine: &dyn Engine, number: u32) -> Result<()> {
     let mut batch = WriteBatch::new();
-    for family in Family::ALL {
+    for family in ColumnFamily::ALL {
         for part in 0..3_u8 {
             batch.put(
                 family,
@@ -33,20 +33,23 @@ pub fn write_numbered(engine: &dyn Engine, number: u32) -> Result<()> {
 /// and form a prefix of the sequence.
 pub fn count_numbered(engine: &dyn Engine) -> Result<u32> {
     let snapshot = engine.snapshot()?;
-    let count = pairs_of(&*snapshot, Family::Default)?.len() / 3;
-    for family in Family::ALL {
+    let count = pairs_of(&*snapshot, ColumnFamily::Default)?.len() / 3;
+    for family in ColumnFamily::ALL {
         let found = pairs_of(&*snapshot, family)?;
         let expected = (0..count as u32).flat_map(|number| {
             (0..3_u8).map(move |part| {
                 ([&number.to_be_bytes()[..], &[part]].concat(), vec![number as u8; 100])
             })
         });
-        assert!(found.into_iter().eq(expected), "{family:?} does not hold a prefix of the written batches");
+        assert!(
+            found.into_iter().eq(expected),
+            "{family:?} does not hold a prefix of the written batches"
+        );
     }
     Ok(count as u32)
 }
 
-fn pairs_of(snapshot: &dyn Snapshot, family: Family) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+fn pairs_of(snapshot: &dyn Snapshot, family: ColumnFamily) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let mut iter = snapshot.iter(family, &KeyRange::all())?;
     let mut out = Vec::new();
     let mut more = iter.seek_to_first()?;
@@ -67,7 +70,7 @@ pub fn process_kill_loses_no_writes(dir: &Path, open: &Open) {
         write_numbered(&*engine, number).unwrap();
         match number {
             100 => engine.flush().unwrap(),
-            150 => engine.delete_range(Family::Default, &KeyRange::new("x", "")).unwrap(),
+            150 => engine.delete_range(ColumnFamily::Default, &KeyRange::new("x", "")).unwrap(),
             200 => engine.sync().unwrap(),
             _ => {}
         }
@@ -95,17 +98,17 @@ pub fn directory_cannot_be_opened_twice(dir: &Path, open: &Open) {
 }
 
 /// Asserts that the engine is poisoned, meaning that its operations keep returning `Poisoned`.
-pub fn is_poisoned(engine: &dyn Engine) {
-    let refused =
+pub fn assert_poisoned(engine: &dyn Engine) {
+    let assert_rejected =
         |result: Result<()>| assert!(matches!(result, Err(Error::Poisoned { .. })), "{result:?}");
     for _ in 0..2 {
-        refused(write_numbered(engine, 0));
-        refused(engine.sync());
-        refused(engine.flush());
-        refused(engine.snapshot().map(drop));
-        refused(engine.delete_range(Family::Default, &KeyRange::all()));
-        refused(engine.approximate_size(Family::Default, &KeyRange::all()).map(drop));
-        refused(engine.middle_key(Family::Default, &KeyRange::all()).map(drop));
+        assert_rejected(write_numbered(engine, 0));
+        assert_rejected(engine.sync());
+        assert_rejected(engine.flush());
+        assert_rejected(engine.snapshot().map(drop));
+        assert_rejected(engine.delete_range(ColumnFamily::Default, &KeyRange::all()));
+        assert_rejected(engine.approximate_size(ColumnFamily::Default, &KeyRange::all()).map(drop));
+        assert_rejected(engine.middle_key(ColumnFamily::Default, &KeyRange::all()).map(drop));
     }
 }
 

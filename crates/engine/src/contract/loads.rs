@@ -3,7 +3,7 @@
 use types::{Bytes, KeyRange};
 
 use super::{Subject, get, pairs, put};
-use crate::{Engine, Family};
+use crate::{ColumnFamily, Engine};
 
 const VALUE_BYTES: usize = 4096;
 
@@ -20,16 +20,16 @@ pub fn loaded_pairs_are_visible_and_persistent(subject: &dyn Subject) {
     for count in [0, 10, 3000] {
         let engine = subject.open();
         for (key, value) in neighbours.clone() {
-            put(&*engine, Family::Default, &key, &value);
-            put(&*engine, Family::Lock, &key, &value);
+            put(&*engine, ColumnFamily::Default, &key, &value);
+            put(&*engine, ColumnFamily::Lock, &key, &value);
         }
-        put(&*engine, Family::Default, &pair(7).0, b"old");
-        engine.delete_range(Family::Default, &KeyRange::new("b", "y")).unwrap();
-        assert_eq!(get(&*engine, Family::Default, &pair(7).0), None);
+        put(&*engine, ColumnFamily::Default, &pair(7).0, b"old");
+        engine.delete_range(ColumnFamily::Default, &KeyRange::new("b", "y")).unwrap();
+        assert_eq!(get(&*engine, ColumnFamily::Default, &pair(7).0), None);
         let before = engine.snapshot().unwrap();
 
-        engine.load(Family::Default, &mut (0..count).map(pair)).unwrap();
-        assert_eq!(pairs(&*before, Family::Default), neighbours);
+        engine.load(ColumnFamily::Default, &mut (0..count).map(pair)).unwrap();
+        assert_eq!(pairs(&*before, ColumnFamily::Default), neighbours);
         drop(before);
         let check = |engine: &dyn Engine, removed: Option<u32>| {
             let left = (0..count).filter(|number| Some(*number) != removed).map(pair);
@@ -38,16 +38,16 @@ pub fn loaded_pairs_are_visible_and_persistent(subject: &dyn Subject) {
             expected.extend(neighbours.clone());
             expected.sort();
             let snapshot = engine.snapshot().unwrap();
-            assert!(pairs(&*snapshot, Family::Default) == expected, "{count} pairs");
-            assert_eq!(pairs(&*snapshot, Family::Lock), neighbours);
+            assert!(pairs(&*snapshot, ColumnFamily::Default) == expected, "{count} pairs");
+            assert_eq!(pairs(&*snapshot, ColumnFamily::Lock), neighbours);
             let (key, value) = pair(count / 2);
-            let is_there = count != 0 && removed.is_none();
-            assert_eq!(get(engine, Family::Default, &key), is_there.then_some(value));
+            let exists = count != 0 && removed.is_none();
+            assert_eq!(get(engine, ColumnFamily::Default, &key), exists.then_some(value));
         };
         check(&*engine, None);
         let removed = count / 2;
         let range = KeyRange::new(pair(removed).0, pair(removed + 1).0);
-        engine.delete_range(Family::Default, &range).unwrap();
+        engine.delete_range(ColumnFamily::Default, &range).unwrap();
         check(&*engine, Some(removed));
         engine.sync().unwrap();
         drop(engine);
@@ -55,6 +55,6 @@ pub fn loaded_pairs_are_visible_and_persistent(subject: &dyn Subject) {
         check(&*engine, Some(removed));
         engine.compact().unwrap();
         check(&*engine, Some(removed));
-        engine.delete_range(Family::Default, &KeyRange::all()).unwrap();
+        engine.delete_range(ColumnFamily::Default, &KeyRange::all()).unwrap();
     }
 }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use types::{Bytes, KeyRange};
 
-use crate::{Engine, Family, Iter, Snapshot, WriteBatch};
+use crate::{ColumnFamily, Engine, Iter, Snapshot, WriteBatch};
 
 /// An engine under test.
 pub trait Subject {
@@ -74,18 +74,18 @@ macro_rules! engine_contract {
     };
 }
 
-pub(crate) fn put(engine: &dyn Engine, family: Family, key: &[u8], value: &[u8]) {
+pub(crate) fn put(engine: &dyn Engine, family: ColumnFamily, key: &[u8], value: &[u8]) {
     let mut batch = WriteBatch::new();
     batch.put(family, key.to_vec(), value.to_vec());
     engine.write(batch).unwrap();
 }
 
-pub(crate) fn get(engine: &dyn Engine, family: Family, key: &[u8]) -> Option<Bytes> {
+pub(crate) fn get(engine: &dyn Engine, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
     engine.snapshot().unwrap().get(family, key).unwrap()
 }
 
 /// Returns the keys in `range`, using a forward scan.
-pub(crate) fn keys(snapshot: &dyn Snapshot, family: Family, range: &KeyRange) -> Vec<Bytes> {
+pub(crate) fn keys(snapshot: &dyn Snapshot, family: ColumnFamily, range: &KeyRange) -> Vec<Bytes> {
     let mut iter = snapshot.iter(family, range).unwrap();
     let mut out = Vec::new();
     let mut more = iter.seek_to_first().unwrap();
@@ -97,7 +97,7 @@ pub(crate) fn keys(snapshot: &dyn Snapshot, family: Family, range: &KeyRange) ->
 }
 
 /// Returns all pairs in a column family, using a forward scan.
-pub(crate) fn pairs(snapshot: &dyn Snapshot, family: Family) -> Vec<(Vec<u8>, Vec<u8>)> {
+pub(crate) fn pairs(snapshot: &dyn Snapshot, family: ColumnFamily) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut iter = snapshot.iter(family, &KeyRange::all()).unwrap();
     let mut out = Vec::new();
     let mut more = iter.seek_to_first().unwrap();

@@ -6,7 +6,7 @@ use runtime::Rng;
 use types::KeyRange;
 
 use super::{Subject, pairs};
-use crate::{Engine, Family, Snapshot, WriteBatch};
+use crate::{ColumnFamily, Engine, Snapshot, WriteBatch};
 
 type Model = [BTreeMap<Vec<u8>, Vec<u8>>; 4];
 
@@ -18,7 +18,7 @@ pub fn random_operations_match_model(subject: &dyn Subject) {
         let mut rng = Rng::new(seed);
         let mut engine = subject.open();
         let mut model = Model::default();
-        for family in Family::ALL {
+        for family in ColumnFamily::ALL {
             engine.delete_range(family, &KeyRange::all()).unwrap();
         }
         let mut snapshots: Vec<(Arc<dyn Snapshot>, Model)> = Vec::new();
@@ -26,7 +26,7 @@ pub fn random_operations_match_model(subject: &dyn Subject) {
             match rng.range(0..100) {
                 0..80 => change(&*engine, &mut model, &mut rng),
                 80..88 => {
-                    let family = Family::ALL[rng.range(0..4) as usize];
+                    let family = ColumnFamily::ALL[rng.range(0..4) as usize];
                     let range = random_range(&mut rng);
                     engine.delete_range(family, &range).unwrap();
                     model[family as usize].retain(|key, _| !range.contains(key));
@@ -58,16 +58,21 @@ pub fn random_operations_match_model(subject: &dyn Subject) {
                 }
             }
         }
-        compare(&*engine.snapshot().unwrap(), &model, &mut rng, &format!("seed {seed}, final state"));
+        compare(
+            &*engine.snapshot().unwrap(),
+            &model,
+            &mut rng,
+            &format!("seed {seed}, final state"),
+        );
     }
 }
 
 fn change(engine: &dyn Engine, model: &mut Model, rng: &mut Rng) {
     let mut batch = WriteBatch::new();
     for _ in 0..rng.range(1..20) {
-        let family = Family::ALL[rng.range(0..4) as usize];
+        let family = ColumnFamily::ALL[rng.range(0..4) as usize];
         let mut key = random_key(rng);
-        if family == Family::Write && rng.chance(0.7) {
+        if family == ColumnFamily::Write && rng.chance(0.7) {
             key.extend_from_slice(&rng.range(0..4).to_be_bytes());
         }
         if rng.chance(0.75) {
@@ -85,7 +90,7 @@ fn change(engine: &dyn Engine, model: &mut Model, rng: &mut Rng) {
 }
 
 fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, when: &str) {
-    for family in Family::ALL {
+    for family in ColumnFamily::ALL {
         let expected = &model[family as usize];
         let found = pairs(snapshot, family);
         assert!(found.iter().map(|(k, v)| (k, v)).eq(expected), "{when}: {family:?} forward");
@@ -112,7 +117,7 @@ fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, when: &str) {
             }
         }
     }
-    let versions = &model[Family::Write as usize];
+    let versions = &model[ColumnFamily::Write as usize];
     for _ in 0..50 {
         let key = random_key(rng);
         let newest = versions.iter().find_map(|(stored, value)| {

@@ -3,7 +3,7 @@
 use types::KeyRange;
 
 use super::{Subject, get, keys, put};
-use crate::{Engine, Family, WriteBatch};
+use crate::{ColumnFamily, Engine, WriteBatch};
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use std::sync::Arc;
 pub fn delete_range_keeps_other_keys(subject: &dyn Subject) {
     for flushed in [false, true] {
         let engine = subject.open();
-        for family in [Family::Default, Family::Lock] {
+        for family in [ColumnFamily::Default, ColumnFamily::Lock] {
             for key in ["a", "b", "c", "d", "e"] {
                 put(&*engine, family, key.as_bytes(), b"1");
             }
@@ -23,24 +23,25 @@ pub fn delete_range_keeps_other_keys(subject: &dyn Subject) {
         let left = |family| keys(&*engine.snapshot().unwrap(), family, &KeyRange::all());
         let range = KeyRange::new("b", "d");
         for _ in 0..2 {
-            engine.delete_range(Family::Default, &range).unwrap();
-            assert_eq!(left(Family::Default), ["a", "d", "e"]);
+            engine.delete_range(ColumnFamily::Default, &range).unwrap();
+            assert_eq!(left(ColumnFamily::Default), ["a", "d", "e"]);
         }
-        assert_eq!(left(Family::Lock), ["a", "b", "c", "d", "e"]);
-        assert_eq!(get(&*engine, Family::Default, b"b"), None);
+        assert_eq!(left(ColumnFamily::Lock), ["a", "b", "c", "d", "e"]);
+        assert_eq!(get(&*engine, ColumnFamily::Default, b"b"), None);
         for nothing in [KeyRange::new("d", "b"), KeyRange::new("d", "d"), KeyRange::new("x", "")] {
-            engine.delete_range(Family::Default, &nothing).unwrap();
+            engine.delete_range(ColumnFamily::Default, &nothing).unwrap();
         }
-        assert_eq!(left(Family::Default), ["a", "d", "e"]);
-        put(&*engine, Family::Default, b"c", b"2");
-        assert_eq!(left(Family::Default), ["a", "c", "d", "e"]);
-        engine.delete_range(Family::Default, &KeyRange::new("", "c")).unwrap();
-        assert_eq!(left(Family::Default), ["c", "d", "e"]);
-        engine.delete_range(Family::Default, &KeyRange::new("d", "")).unwrap();
-        assert_eq!(left(Family::Default), ["c"]);
-        engine.delete_range(Family::Default, &KeyRange::all()).unwrap();
-        assert!(left(Family::Default).is_empty());
-        let after = || keys(&*subject.open().snapshot().unwrap(), Family::Lock, &KeyRange::all());
+        assert_eq!(left(ColumnFamily::Default), ["a", "d", "e"]);
+        put(&*engine, ColumnFamily::Default, b"c", b"2");
+        assert_eq!(left(ColumnFamily::Default), ["a", "c", "d", "e"]);
+        engine.delete_range(ColumnFamily::Default, &KeyRange::new("", "c")).unwrap();
+        assert_eq!(left(ColumnFamily::Default), ["c", "d", "e"]);
+        engine.delete_range(ColumnFamily::Default, &KeyRange::new("d", "")).unwrap();
+        assert_eq!(left(ColumnFamily::Default), ["c"]);
+        engine.delete_range(ColumnFamily::Default, &KeyRange::all()).unwrap();
+        assert!(left(ColumnFamily::Default).is_empty());
+        let after =
+            || keys(&*subject.open().snapshot().unwrap(), ColumnFamily::Lock, &KeyRange::all());
         drop(engine);
         assert_eq!(after(), ["a", "b", "c", "d", "e"]);
     }
@@ -54,17 +55,17 @@ pub fn delete_range_handles_large_ranges(subject: &dyn Subject) {
     for chunk in 0..60 {
         let mut batch = WriteBatch::new();
         for i in 0..100 {
-            batch.put(Family::Default, format!("{long}{:06}", chunk * 100 + i), "v");
-            batch.put(Family::Write, format!("{:06}", chunk * 100 + i), "v");
+            batch.put(ColumnFamily::Default, format!("{long}{:06}", chunk * 100 + i), "v");
+            batch.put(ColumnFamily::Write, format!("{:06}", chunk * 100 + i), "v");
         }
         engine.write(batch).unwrap();
     }
-    engine.delete_range(Family::Default, &KeyRange::new(long.clone(), "")).unwrap();
-    engine.delete_range(Family::Write, &KeyRange::new("001000", "005000")).unwrap();
+    engine.delete_range(ColumnFamily::Default, &KeyRange::new(long.clone(), "")).unwrap();
+    engine.delete_range(ColumnFamily::Write, &KeyRange::new("001000", "005000")).unwrap();
     let check = |engine: &dyn Engine| {
         let snapshot = engine.snapshot().unwrap();
-        assert_eq!(keys(&*snapshot, Family::Default, &KeyRange::all()).len(), 0);
-        assert_eq!(keys(&*snapshot, Family::Write, &KeyRange::all()).len(), 2000);
+        assert_eq!(keys(&*snapshot, ColumnFamily::Default, &KeyRange::all()).len(), 0);
+        assert_eq!(keys(&*snapshot, ColumnFamily::Write, &KeyRange::all()).len(), 2000);
     };
     check(&*engine);
     drop(engine);
@@ -88,7 +89,7 @@ fn filled(subject: &dyn Subject) -> Arc<dyn Engine> {
         for i in (part..PAIRS).step_by(4) {
             let mut value = vec![0; 1000];
             rng.fill(&mut value); // incompressible
-            batch.put(Family::Default, format!("key-{i:06}"), value);
+            batch.put(ColumnFamily::Default, format!("key-{i:06}"), value);
         }
         engine.write(batch).unwrap();
         if part < 3 {
@@ -104,20 +105,23 @@ pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
     let engine = filled(subject);
     let size = |start: &str, end: &str| {
         engine
-            .approximate_size(Family::Default, &KeyRange::new(start.to_owned(), end.to_owned()))
+            .approximate_size(
+                ColumnFamily::Default,
+                &KeyRange::new(start.to_owned(), end.to_owned()),
+            )
             .unwrap() as f64
     };
     let check = |pair_in_memory: f64| {
         for (start, end, pairs) in
             [("", "", 6000.0), ("key-001500", "key-004500", 3000.0), ("key-003000", "", 3000.0)]
         {
-            let (found, truth) = (size(start, end), pairs * 1010.0);
-            let low = truth * (0.67 - pair_in_memory);
+            let (found, actual) = (size(start, end), pairs * 1010.0);
+            let low = actual * (0.67 - pair_in_memory);
             // Range boundaries are resolved through SST indexes, which have a granularity of up to
             // 256 KiB.
             assert!(
-                low - 800e3 <= found && found <= truth * 1.33 + 800e3,
-                "{start}..{end}: estimated {found}, actual {truth}"
+                low - 800e3 <= found && found <= actual * 1.33 + 800e3,
+                "{start}..{end}: estimated {found}, actual {actual}"
             );
         }
         assert!(size("key-001500", "key-004500") < size("", "") + 1.0);
@@ -128,7 +132,7 @@ pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
     for nothing in [("x", ""), ("key-003000", "key-001500"), ("", "a")] {
         assert!(size(nothing.0, nothing.1) < 1000.0, "{nothing:?}");
     }
-    assert_eq!(engine.approximate_size(Family::Lock, &KeyRange::all()).unwrap(), 0);
+    assert_eq!(engine.approximate_size(ColumnFamily::Lock, &KeyRange::all()).unwrap(), 0);
 }
 
 /// Checks the middle key of small ranges. A range with fewer than two keys has none, and the first
@@ -136,27 +140,27 @@ pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
 pub fn middle_key_is_strictly_inside_range(subject: &dyn Subject) {
     for flushed in [false, true] {
         let engine = subject.open();
-        engine.delete_range(Family::Lock, &KeyRange::all()).unwrap();
+        engine.delete_range(ColumnFamily::Lock, &KeyRange::all()).unwrap();
         let middle = |range: &KeyRange| {
             if flushed {
                 engine.flush().unwrap();
             }
-            engine.middle_key(Family::Lock, range).unwrap()
+            engine.middle_key(ColumnFamily::Lock, range).unwrap()
         };
         assert_eq!(middle(&KeyRange::all()), None);
-        put(&*engine, Family::Lock, b"a", &[b'x'; 1000]);
+        put(&*engine, ColumnFamily::Lock, b"a", &[b'x'; 1000]);
         assert_eq!(middle(&KeyRange::all()), None);
-        put(&*engine, Family::Lock, b"b", b"");
+        put(&*engine, ColumnFamily::Lock, b"b", b"");
         assert_eq!(middle(&KeyRange::all()).unwrap(), "b");
-        put(&*engine, Family::Lock, b"c", b"");
+        put(&*engine, ColumnFamily::Lock, b"c", b"");
         let found = middle(&KeyRange::all()).unwrap();
         assert!(found == "b" || found == "c", "{found:?}");
         assert_eq!(middle(&KeyRange::new("b", "")).unwrap(), "c");
         assert_eq!(middle(&KeyRange::new("", "b")), None);
         assert_eq!(middle(&KeyRange::new("c", "")), None);
         assert_eq!(middle(&KeyRange::new("c", "a")), None);
-        put(&*engine, Family::Lock, b"d", &[b'x'; 1000]);
-        put(&*engine, Family::Lock, b"e", &[b'x'; 1000]);
+        put(&*engine, ColumnFamily::Lock, b"d", &[b'x'; 1000]);
+        put(&*engine, ColumnFamily::Lock, b"e", &[b'x'; 1000]);
         let found = middle(&KeyRange::all()).unwrap();
         assert!("a" < found && found <= "e", "{found:?}");
     }
@@ -173,16 +177,21 @@ pub fn middle_key_splits_range_evenly(subject: &dyn Subject) {
             ("key-000400", "key-001000", 400.0, 1000.0),
             ("key-001", "", 1000.0, 6000.0),
         ] {
-            let middle =
-                engine.middle_key(Family::Default, &KeyRange::new(start, end)).unwrap().unwrap();
+            let middle = engine
+                .middle_key(ColumnFamily::Default, &KeyRange::new(start, end))
+                .unwrap()
+                .unwrap();
             let share = (number(&middle) - low) / (high - low);
             assert!((0.33..0.67).contains(&share), "{start}..{end}: {middle:?}");
-            assert!(get(&*engine, Family::Default, &middle).is_some(), "the middle key must exist");
+            assert!(
+                get(&*engine, ColumnFamily::Default, &middle).is_some(),
+                "the middle key must exist"
+            );
         }
         engine.flush().unwrap();
     }
     // Deleted data may skew the estimate, but the middle key must still be one of the live keys.
-    engine.delete_range(Family::Default, &KeyRange::new("key-000100", "")).unwrap();
-    let middle = engine.middle_key(Family::Default, &KeyRange::all()).unwrap().unwrap();
+    engine.delete_range(ColumnFamily::Default, &KeyRange::new("key-000100", "")).unwrap();
+    let middle = engine.middle_key(ColumnFamily::Default, &KeyRange::all()).unwrap().unwrap();
     assert!(0.0 < number(&middle) && number(&middle) < 100.0, "{middle:?}");
 }

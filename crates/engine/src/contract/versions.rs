@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use runtime::Rng;
 
 use super::{Subject, put};
-use crate::{Family, Snapshot, WriteBatch, versioned};
+use crate::{ColumnFamily, Snapshot, WriteBatch, versioned};
 
 /// Maps each key and version to a value version and a value. The write record holds only the value
 /// version.
@@ -25,19 +25,19 @@ pub fn newest_version_resolves_to_its_value(subject: &dyn Subject) {
                 let (version, value_version) = (u64::MAX - 2 * time, u64::MAX - 2 * time + 1);
                 let mut value = vec![0; rng.range(0..3000) as usize];
                 rng.fill(&mut value);
-                put(&*engine, Family::Default, &versioned(&[key], value_version), &value);
+                put(&*engine, ColumnFamily::Default, &versioned(&[key], value_version), &value);
                 let record = value_version.to_be_bytes();
-                put(&*engine, Family::Write, &versioned(&[key], version), &record);
+                put(&*engine, ColumnFamily::Write, &versioned(&[key], version), &record);
                 model.entry(key).or_default().insert(version, (value_version, value));
             }
             3 => {
                 let versions = model.entry(key).or_default();
                 let old = rng.chance(0.7);
-                let gone = if old { versions.pop_last() } else { versions.pop_first() };
-                if let Some((version, (value_version, _))) = gone {
+                let removed = if old { versions.pop_last() } else { versions.pop_first() };
+                if let Some((version, (value_version, _))) = removed {
                     let mut batch = WriteBatch::new();
-                    batch.delete(Family::Write, versioned(&[key], version));
-                    batch.delete(Family::Default, versioned(&[key], value_version));
+                    batch.delete(ColumnFamily::Write, versioned(&[key], version));
+                    batch.delete(ColumnFamily::Default, versioned(&[key], value_version));
                     engine.write(batch).unwrap();
                 }
             }

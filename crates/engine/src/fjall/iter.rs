@@ -11,22 +11,22 @@ use types::{Bytes, KeyRange};
 
 use super::{
     Core, FjallSnapshot,
-    removed::{self, LOOK_STEPS},
+    tombstones::{self, CHECK_STEPS},
     view::{Pairs, View},
 };
-use crate::{Error, Family, Iter, KEY_BYTES_MAX, Result};
+use crate::{ColumnFamily, Error, Iter, KEY_BYTES_MAX, Result};
 
 use std::sync::Arc;
 
 /// A forward seek tries up to this many steps before it opens a new fjall iterator. Opening one
 /// costs about the same as this many steps.
-const NEAR: usize = 8;
+const SEEK_STEPS_MAX: usize = 8;
 
 /// An [`Iter`] over a fjall snapshot.
 pub(super) struct FjallIter {
     view: Arc<View>,
     core: Arc<Core>,
-    family: Family,
+    family: ColumnFamily,
     range: KeyRange,
     /// The underlying fjall iterator and its direction. It yields the pairs that follow the current
     /// one in that direction.
@@ -34,7 +34,7 @@ pub(super) struct FjallIter {
     current: Option<(Slice, Slice)>,
     /// The number of steps until the next check for a tombstone run. `None` unless the iterator is
     /// bounded.
-    until_look: Option<usize>,
+    steps_until_check: Option<usize>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -44,7 +44,11 @@ pub(super) enum Direction {
 }
 
 impl FjallIter {
-    pub(super) fn new(snapshot: &FjallSnapshot, family: Family, range: &KeyRange) -> FjallIter {
+    pub(super) fn new(
+        snapshot: &FjallSnapshot,
+        family: ColumnFamily,
+        range: &KeyRange,
+    ) -> FjallIter {
         FjallIter {
             view: Arc::clone(&snapshot.view),
             core: snapshot.core.clone(),
@@ -52,31 +56,31 @@ impl FjallIter {
             range: range.clone(),
             source: None,
             current: None,
-            until_look: None,
+            steps_until_check: None,
         }
     }
 
     /// Makes the iterator bounded, so that it fails instead of skipping a long run of tombstones.
-    pub(super) fn brief(self) -> FjallIter {
-        FjallIter { until_look: Some(0), ..self }
+    pub(super) fn bounded(self) -> FjallIter {
+        FjallIter { steps_until_check: Some(0), ..self }
     }
 
     /// Counts a step away from `key`, and periodically checks the range ahead. Returns
     /// `Interrupted` if a long run of tombstones may follow.
-    fn look_ahead(&mut self, direction: Direction, key: Option<Bytes>) -> Result<()> {
-        let Some(until_look) = &mut self.until_look else { return Ok(()) };
-        if 0 < *until_look {
-            *until_look -= 1;
+    fn check_tombstones(&mut self, direction: Direction, key: Option<Bytes>) -> Result<()> {
+        let Some(steps_until_check) = &mut self.steps_until_check else { return Ok(()) };
+        if 0 < *steps_until_check {
+            *steps_until_check -= 1;
             return Ok(());
         }
-        *until_look = LOOK_STEPS;
+        *steps_until_check = CHECK_STEPS;
         let mut ahead = self.range.clone();
         match (direction, key) {
             (_, None) => {}
             (Direction::Forward, Some(key)) => ahead.start = key,
             (Direction::Backward, Some(key)) => ahead.end = key,
         }
-        match removed::may_be_many(&self.view, self.family, &ahead, direction) {
+        match tombstones::may_have_long_run(&self.view, self.family, &ahead, direction) {
             true => Err(Error::Interrupted),
             false => Ok(()),
         }
@@ -94,14 +98,14 @@ impl FjallIter {
         if is_empty(&low, &high) {
             return Ok(false);
         }
-        if self.until_look.is_some() {
-            self.until_look = Some(0);
+        if self.steps_until_check.is_some() {
+            self.steps_until_check = Some(0);
             let from = if direction == Direction::Forward { &low } else { &high };
             let key = match from {
                 Bound::Included(key) | Bound::Excluded(key) => Some(key.clone()),
                 Bound::Unbounded => None,
             };
-            self.look_ahead(direction, key)?;
+            self.check_tombstones(direction, key)?;
         }
         let bounds = (low.map(Slice::from), high.map(Slice::from));
         let source = self.core.read(|| Ok(self.view.range(self.family, &bounds)))?;
@@ -112,10 +116,10 @@ impl FjallIter {
     /// Moves to the next pair of the underlying iterator.
     fn step(&mut self) -> Result<bool> {
         let last = self.current.take();
-        if self.until_look.is_some()
+        if self.steps_until_check.is_some()
             && let (Some((direction, _)), Some((key, _))) = (&self.source, last)
         {
-            self.look_ahead(*direction, Some(key.into()))?;
+            self.check_tombstones(*direction, Some(key.into()))?;
         }
         let Some((direction, source)) = &mut self.source else { return Ok(false) };
         let next = self.core.read(|| {
@@ -129,7 +133,7 @@ impl FjallIter {
         Ok(self.current.is_some())
     }
 
-    fn heads(&self, direction: Direction) -> bool {
+    fn is_moving(&self, direction: Direction) -> bool {
         self.source.as_ref().is_some_and(|(current, _)| *current == direction)
     }
 
@@ -144,10 +148,10 @@ impl FjallIter {
 
 impl Iter for FjallIter {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
-        if self.heads(Direction::Forward)
+        if self.is_moving(Direction::Forward)
             && self.current.as_ref().is_some_and(|(current, _)| &**current <= key)
         {
-            for _ in 0..NEAR {
+            for _ in 0..SEEK_STEPS_MAX {
                 match &self.current {
                     Some((current, _)) if &**current < key => self.step()?,
                     current => return Ok(current.is_some()),
@@ -179,7 +183,7 @@ impl Iter for FjallIter {
 
     fn next(&mut self) -> Result<bool> {
         let Some((key, _)) = &self.current else { return Ok(false) };
-        if self.heads(Direction::Forward) {
+        if self.is_moving(Direction::Forward) {
             return self.step();
         }
         let (low, high) = (Bound::Excluded(key.clone().into()), self.high());
@@ -188,7 +192,7 @@ impl Iter for FjallIter {
 
     fn prev(&mut self) -> Result<bool> {
         let Some((key, _)) = &self.current else { return Ok(false) };
-        if self.heads(Direction::Backward) {
+        if self.is_moving(Direction::Backward) {
             return self.step();
         }
         let (low, high) = (self.low(), Bound::Excluded(key.clone().into()));

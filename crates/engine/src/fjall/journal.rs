@@ -44,24 +44,24 @@ const END_MAGIC: [u8; 4] = *b"FJL\x03";
 /// The number of recent journals whose data may exist only in the page cache after a failed fsync.
 /// It is two because a fjall thread starts a new journal after its own fsync of the old one
 /// succeeds, even if another thread's fsync has just failed.
-const UNCERTAIN: usize = 2;
+const JOURNALS_TO_REWRITE: usize = 2;
 
 /// The size of a disk sector, the unit of atomic writes. An unsynced page may have only some of its
 /// sectors on disk.
 const SECTOR: usize = 512;
 
 /// The size of the chunks in which a journal is rewritten.
-const PIECE: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 
 /// The result of reading one batch from a journal.
 #[derive(Debug, PartialEq)]
-enum Found {
+enum BatchState {
     /// A batch with a valid checksum.
-    Batch,
+    Valid,
     /// A complete batch whose checksum or item count does not match.
-    Damaged,
+    Corrupt,
     /// No batch, or an incomplete one. fjall treats this as the end of the journal.
-    Nothing,
+    End,
 }
 
 /// The result of scanning a journal.
@@ -76,12 +76,12 @@ struct Contents {
 
 /// Rewrites and fsyncs the newest journals in `dir`, and truncates a torn tail of the last one.
 pub(super) fn make_durable(dir: &Path) -> Result<()> {
-    let journals = journals(dir).map_err(failed("WAL listing", dir))?;
-    for (age, (_, path)) in journals.iter().rev().take(UNCERTAIN).enumerate() {
+    let journals = journals(dir).map_err(io_error("WAL listing", dir))?;
+    for (age, (_, path)) in journals.iter().rev().take(JOURNALS_TO_REWRITE).enumerate() {
         let make_durable = || {
             let contents = read(path)?;
             let file = OpenOptions::new().read(true).write(true).open(path)?;
-            write_again(&file, contents.end)?;
+            rewrite(&file, contents.end)?;
             // Only the newest journal can have a torn tail. fjall reports corruption in an older
             // one.
             let len =
@@ -92,12 +92,12 @@ pub(super) fn make_durable(dir: &Path) -> Result<()> {
             file.set_len(len)?;
             file.sync_all()
         };
-        make_durable().map_err(failed("WAL fsync", path))?;
+        make_durable().map_err(io_error("WAL fsync", path))?;
     }
     Ok(())
 }
 
-fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
     let path = path.to_owned();
     move |source| Error::Io { operation, path, source: Arc::new(source) }
 }
@@ -128,22 +128,22 @@ pub(super) fn is_used(journal: &File) -> io::Result<bool> {
 
 /// Rewrites the first `end` bytes of a file with the same contents, which marks their pages dirty.
 /// The file must not be modified concurrently.
-fn write_again(file: &File, end: u64) -> io::Result<()> {
-    let mut piece = Vec::new();
+fn rewrite(file: &File, end: u64) -> io::Result<()> {
+    let mut chunk = Vec::new();
     let mut at = 0;
     while at < end {
-        piece.resize((end - at).min(PIECE) as usize, 0);
-        file.read_exact_at(&mut piece, at)?;
-        file.write_all_at(&piece, at)?;
-        at += piece.len() as u64;
+        chunk.resize((end - at).min(CHUNK_BYTES) as usize, 0);
+        file.read_exact_at(&mut chunk, at)?;
+        file.write_all_at(&chunk, at)?;
+        at += chunk.len() as u64;
     }
     Ok(())
 }
 
 /// Rewrites the valid batches of a journal. This is needed if `file` was opened too late to observe
 /// an earlier fsync failure. The journal must not be modified concurrently.
-pub(super) fn write_contents_again(path: &Path, file: &File) -> io::Result<()> {
-    write_again(file, read(path)?.end)
+pub(super) fn rewrite_contents(path: &Path, file: &File) -> io::Result<()> {
+    rewrite(file, read(path)?.end)
 }
 
 /// Scans a journal to find the end of its valid batches and to detect a torn tail.
@@ -153,16 +153,16 @@ fn read(journal: &Path) -> io::Result<Contents> {
     loop {
         let end = reader.stream_position()?;
         match next_batch(&mut reader)? {
-            Found::Batch => {}
-            Found::Nothing => return Ok(Contents { end, is_torn: false }),
-            Found::Damaged => {
+            BatchState::Valid => {}
+            BatchState::End => return Ok(Contents { end, is_torn: false }),
+            BatchState::Corrupt => {
                 let is_torn = has_hole(&file, end, reader.stream_position()?)? || {
                     // Later batches may be torn too, so search on for a valid one.
                     loop {
                         match next_batch(&mut reader)? {
-                            Found::Batch => break false,
-                            Found::Damaged => {}
-                            Found::Nothing => break true,
+                            BatchState::Valid => break false,
+                            BatchState::Corrupt => {}
+                            BatchState::End => break true,
                         }
                     }
                 };
@@ -187,20 +187,20 @@ fn has_hole(file: &File, start: u64, end: u64) -> io::Result<bool> {
     Ok(false)
 }
 
-fn next_batch(reader: &mut BufReader<File>) -> io::Result<Found> {
+fn next_batch(reader: &mut BufReader<File>) -> io::Result<BatchState> {
     match read_batch(reader) {
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(Found::Nothing),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(BatchState::End),
         result => result,
     }
 }
 
-fn read_batch(reader: &mut BufReader<File>) -> io::Result<Found> {
+fn read_batch(reader: &mut BufReader<File>) -> io::Result<BatchState> {
     let start: [u8; 13] = array(reader)?;
     if start[0] != 1 {
         reader.seek_relative(-13)?;
-        return Ok(Found::Nothing);
+        return Ok(BatchState::End);
     }
-    let announced = u32::from_le_bytes([start[1], start[2], start[3], start[4]]);
+    let expected_items = u32::from_le_bytes([start[1], start[2], start[3], start[4]]);
     let (mut items, mut hash) = (0, Xxh3::new());
     loop {
         match array(reader)? {
@@ -221,12 +221,12 @@ fn read_batch(reader: &mut BufReader<File>) -> io::Result<Found> {
             [3] => {
                 let checksum = u64::from_le_bytes(array(reader)?);
                 if array(reader)? != END_MAGIC {
-                    return Ok(Found::Nothing);
+                    return Ok(BatchState::End);
                 }
-                let is_sound = items == announced && hash.digest() == checksum;
-                return Ok(if is_sound { Found::Batch } else { Found::Damaged });
+                let is_valid = items == expected_items && hash.digest() == checksum;
+                return Ok(if is_valid { BatchState::Valid } else { BatchState::Corrupt });
             }
-            _ => return Ok(Found::Nothing),
+            _ => return Ok(BatchState::End),
         }
     }
 }
@@ -257,14 +257,14 @@ mod tests {
 
     use super::*;
     use crate::{
-        Engine, Family, Options, WriteBatch, contract::disk::content_end, fjall::FjallEngine,
+        ColumnFamily, Engine, Options, WriteBatch, contract::disk::content_end, fjall::FjallEngine,
     };
 
     fn batch(number: u8, large: usize) -> WriteBatch {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Default, vec![number], vec![number; large]);
-        batch.put(Family::Lock, vec![number], vec![number; 10]);
-        batch.delete(Family::Write, vec![number]);
+        batch.put(ColumnFamily::Default, vec![number], vec![number; large]);
+        batch.put(ColumnFamily::Lock, vec![number], vec![number; 10]);
+        batch.delete(ColumnFamily::Write, vec![number]);
         batch
     }
 
@@ -292,11 +292,11 @@ mod tests {
 
     fn values(dir: &Path) -> Vec<Option<Bytes>> {
         let snapshot = open(dir).unwrap().snapshot().unwrap();
-        (0..4_u8).map(|number| snapshot.get(Family::Default, &[number]).unwrap()).collect()
+        (0..4_u8).map(|number| snapshot.get(ColumnFamily::Default, &[number]).unwrap()).collect()
     }
 
     #[test]
-    fn a_sound_journal_keeps_its_length() {
+    fn valid_journal_is_not_truncated() {
         let dir = tempfile::tempdir().unwrap();
         make_durable(dir.path()).unwrap();
         let ends = written(dir.path());
@@ -307,14 +307,14 @@ mod tests {
         assert_eq!(read(&journal).unwrap(), Contents { end: ends[2], is_torn: false });
         let mut reader = BufReader::new(File::open(&journal).unwrap());
         for end in ends {
-            assert_eq!(next_batch(&mut reader).unwrap(), Found::Batch);
+            assert_eq!(next_batch(&mut reader).unwrap(), BatchState::Valid);
             assert_eq!(reader.stream_position().unwrap(), end);
         }
-        assert_eq!(next_batch(&mut reader).unwrap(), Found::Nothing);
+        assert_eq!(next_batch(&mut reader).unwrap(), BatchState::End);
     }
 
     #[test]
-    fn a_hole_in_the_last_batch_costs_that_batch() {
+    fn hole_in_last_batch_drops_only_that_batch() {
         let dir = tempfile::tempdir().unwrap();
         let ends = written(dir.path());
         hole(dir.path(), ends[1] + 10_000);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_cost_the_first_batch_that_has_one_and_all_behind_it() {
+    fn hole_drops_its_batch_and_all_later_ones() {
         for holes in [vec![0, 1], vec![0]] {
             let dir = tempfile::tempdir().unwrap();
             let ends = written(dir.path());
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn other_damage_before_a_sound_batch_is_refused() {
+    fn corruption_before_valid_batch_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let ends = written(dir.path());
         let journal = OpenOptions::new().write(true).open(dir.path().join("0.jnl")).unwrap();

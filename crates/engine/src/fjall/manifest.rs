@@ -19,7 +19,7 @@ use std::{
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::rewritten;
+use super::manifest_repair;
 use crate::{Error, Result};
 
 /// Returns `Corrupt` if any manifest in `dir` fails verification. Missing and partially created
@@ -50,7 +50,7 @@ fn verify_keyspace(keyspace: &Path) -> Result<()> {
         return Err(corrupt(&current, "the referenced manifest does not exist"));
     };
     if xxh3_128(&bytes) == checksum
-        || rewritten::name_again(keyspace, number, checksum, &bytes)
+        || manifest_repair::repair_current(keyspace, number, checksum, &bytes)
             .map_err(|error| io_error("manifest repair", &manifest, error))?
     {
         return Ok(());
@@ -94,13 +94,13 @@ fn io_error(operation: &'static str, path: &Path, error: io::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Engine, Family, Options, WriteBatch, fjall::FjallEngine};
+    use crate::{ColumnFamily, Engine, Options, WriteBatch, fjall::FjallEngine};
 
     /// Adds one SST to the database in `dir`.
     fn fill(dir: &Path) {
         let engine = FjallEngine::open(dir, &Options::default()).unwrap();
         let mut batch = WriteBatch::new();
-        batch.put(Family::Default, "k", "v");
+        batch.put(ColumnFamily::Default, "k", "v");
         engine.write(batch).unwrap();
         engine.flush().unwrap();
     }
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fjall_writes_is_accepted() {
+    fn valid_manifests_are_accepted() {
         let dir = created();
         verify(dir.path()).unwrap();
         verify(&dir.path().join("missing")).unwrap();
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_a_manifest_is_refused() {
+    fn every_manifest_bit_flip_is_rejected() {
         let dir = created();
         let keyspace = filled(dir.path());
         let current = keyspace.join("current");
@@ -142,21 +142,21 @@ mod tests {
         // Keep the previous manifest around, to check that verification does not fall back to it.
         fs::write(keyspace.join(format!("v{}", number - 1)), before).unwrap();
         for file in [current.clone(), keyspace.join(format!("v{number}"))] {
-            let sound = fs::read(&file).unwrap();
-            for bit in 0..sound.len() * 8 {
-                let mut damaged = sound.clone();
-                damaged[bit / 8] ^= 1 << (bit % 8);
-                fs::write(&file, damaged).unwrap();
+            let intact = fs::read(&file).unwrap();
+            for bit in 0..intact.len() * 8 {
+                let mut corrupted = intact.clone();
+                corrupted[bit / 8] ^= 1 << (bit % 8);
+                fs::write(&file, corrupted).unwrap();
                 let result = verify_keyspace(&keyspace);
                 assert!(matches!(result, Err(Error::Corrupt { .. })), "bit {bit} of {file:?}");
             }
-            fs::write(&file, sound).unwrap();
+            fs::write(&file, intact).unwrap();
         }
         verify(dir.path()).unwrap();
     }
 
     #[test]
-    fn a_lost_manifest_is_refused() {
+    fn missing_current_file_is_rejected() {
         let dir = created();
         let keyspace = filled(dir.path());
         fs::remove_file(keyspace.join("current")).unwrap();

@@ -7,12 +7,12 @@
 use ::fjall::AbstractTree;
 
 use super::{Core, FjallEngine};
-use crate::{Family, Result};
+use crate::{ColumnFamily, Result};
 
 impl Core {
     /// Returns the estimated memory use of all memtables. With small keys and values, it is 1.5
     /// times the size that fjall reports.
-    fn memtables_taken(&self) -> u64 {
+    fn memtable_memory(&self) -> u64 {
         self.database.write_buffer_size() / 2 * 3
     }
 
@@ -20,12 +20,12 @@ impl Core {
         self.keyspaces.iter().any(|keyspace| 0 < keyspace.sealed_memtable_count())
     }
 
-    fn largest_memtable(&self) -> (u64, Family) {
-        let sizes = Family::ALL.map(|family| {
+    fn largest_memtable(&self) -> (u64, ColumnFamily) {
+        let sizes = ColumnFamily::ALL.map(|family| {
             let size = self.keyspace(family).tree.active_memtable().size();
             (size, family)
         });
-        sizes.into_iter().max_by_key(|(size, _)| *size).unwrap_or((0, Family::Default))
+        sizes.into_iter().max_by_key(|(size, _)| *size).unwrap_or((0, ColumnFamily::Default))
     }
 }
 
@@ -33,10 +33,10 @@ impl FjallEngine {
     /// Starts flushing the largest memtable once the memtables use two thirds of their memory
     /// limit, and stalls while they exceed the limit. The caller must hold `writing`.
     pub(super) fn bound_memtables(&self) -> Result<()> {
-        let (core, most) = (&*self.core, self.core.memtables_bytes);
+        let (core, limit) = (&*self.core, self.core.memtables_bytes);
         loop {
-            core.wait_until(|| core.memtables_taken() <= most || !core.is_memtable_sealed())?;
-            if core.memtables_taken() <= most / 3 * 2 || core.is_memtable_sealed() {
+            core.wait_until(|| core.memtable_memory() <= limit || !core.is_memtable_sealed())?;
+            if core.memtable_memory() <= limit / 3 * 2 || core.is_memtable_sealed() {
                 return Ok(());
             }
             let (size, family) = core.largest_memtable();
@@ -54,26 +54,26 @@ mod tests {
     use crate::{Engine, Options, WriteBatch};
 
     #[test]
-    fn memtables_become_tables_before_they_take_more_than_they_may() {
+    fn memtables_are_flushed_within_memory_limit() {
         const VALUE: usize = 64 << 10;
         let dir = tempfile::tempdir().unwrap();
         let memtables_bytes = 3 << 20;
         let options = Options { memtable_bytes: 256 << 20, memtables_bytes, ..Options::default() };
         let engine = FjallEngine::open(dir.path(), &options).unwrap();
-        let mut most = 0;
+        let mut peak = 0;
         for number in 0..64_u8 {
             let mut batch = WriteBatch::new();
-            for family in Family::ALL {
+            for family in ColumnFamily::ALL {
                 batch.put(family, vec![number], vec![number; VALUE]);
             }
             engine.write(batch).unwrap();
-            most = most.max(engine.core.memtables_taken());
+            peak = peak.max(engine.core.memtable_memory());
         }
-        let batch = (2 * Family::ALL.len() * VALUE) as u64;
-        assert!((1 << 20) < most && most <= memtables_bytes + batch, "{most} bytes");
+        let batch = (2 * ColumnFamily::ALL.len() * VALUE) as u64;
+        assert!((1 << 20) < peak && peak <= memtables_bytes + batch, "{peak} bytes");
         let snapshot = engine.snapshot().unwrap();
         for (number, family) in
-            (0..64).flat_map(|number| Family::ALL.map(|family| (number, family)))
+            (0..64).flat_map(|number| ColumnFamily::ALL.map(|family| (number, family)))
         {
             let found = snapshot.get(family, &[number]).unwrap();
             assert_eq!(found.unwrap(), vec![number; VALUE]);

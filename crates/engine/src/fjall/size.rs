@@ -15,7 +15,7 @@ use types::{Bytes, KeyRange};
 
 use super::{Core, FjallSnapshot, iter::FjallIter};
 use crate::{
-    Family, Result,
+    ColumnFamily, Result,
     middle::{Chunk, EXACT_BYTES, every_pair, middle_of, settle},
 };
 
@@ -34,17 +34,17 @@ macro_rules! scan {
 }
 
 /// Sampled chunks, keyed by column family and SST number.
-type Known = HashMap<(Family, u64), Arc<[Chunk]>>;
+type ChunkCache = HashMap<(ColumnFamily, u64), Arc<[Chunk]>>;
 
 /// A cache of key samples from SSTs.
 #[derive(Default)]
 pub(super) struct Samples {
-    tables: Mutex<Known>,
+    tables: Mutex<ChunkCache>,
 }
 
 impl Samples {
     /// Returns the approximate size of the keys and values in `range`.
-    pub(super) fn bytes(&self, core: &Core, family: Family, range: &KeyRange) -> Result<u64> {
+    pub(super) fn bytes(&self, core: &Core, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         let tree = &core.keyspace(family).tree;
         let mut sum = 0;
         tree.active_memtable().iter().filter(|item| range.contains(&item.key.user_key)).for_each(
@@ -53,13 +53,14 @@ impl Samples {
             },
         );
         let version = tree.current_version();
-        self.forget(family, |id| version.iter_tables().any(|table| table.id() == id));
+        self.prune(family, |id| version.iter_tables().any(|table| table.id() == id));
         for table in version.iter_tables() {
             let keys = &table.metadata.key_range;
             if range.contains(keys.min()) && range.contains(keys.max()) {
                 sum += table.metadata.file_size;
             } else if overlaps(range, keys.min(), keys.max()) {
-                let chunks = self.of_table(core, (family, table.id()), || sample(scan!(table)))?;
+                let chunks =
+                    self.sst_chunks(core, (family, table.id()), || sample(scan!(table)))?;
                 sum += chunks
                     .iter()
                     .filter(|chunk| range.contains(&chunk.last))
@@ -74,7 +75,7 @@ impl Samples {
     pub(super) fn middle_key(
         &self,
         snapshot: &FjallSnapshot,
-        family: Family,
+        family: ColumnFamily,
         range: &KeyRange,
     ) -> Result<Option<Bytes>> {
         let mut iter = FjallIter::new(snapshot, family, range);
@@ -86,7 +87,7 @@ impl Samples {
     }
 
     /// Returns the memtable and SST chunks that end in `range`, sorted by key.
-    fn chunks(&self, core: &Core, family: Family, range: &KeyRange) -> Result<Vec<Chunk>> {
+    fn chunks(&self, core: &Core, family: ColumnFamily, range: &KeyRange) -> Result<Vec<Chunk>> {
         let tree = &core.keyspace(family).tree;
         let mut chunks: Vec<Chunk> = tree
             .active_memtable()
@@ -101,7 +102,7 @@ impl Samples {
             let keys = &table.metadata.key_range;
             if overlaps(range, keys.min(), keys.max()) {
                 chunks.extend_from_slice(
-                    &self.of_table(core, (family, table.id()), || sample(scan!(table)))?,
+                    &self.sst_chunks(core, (family, table.id()), || sample(scan!(table)))?,
                 );
             }
         }
@@ -111,10 +112,10 @@ impl Samples {
     }
 
     /// Returns the chunks of an SST, sampling it if they are not cached.
-    fn of_table(
+    fn sst_chunks(
         &self,
         core: &Core,
-        table: (Family, u64),
+        table: (ColumnFamily, u64),
         sample: impl FnOnce() -> ::fjall::Result<Vec<Chunk>>,
     ) -> Result<Arc<[Chunk]>> {
         if let Some(known) = self.tables().get(&table) {
@@ -126,11 +127,11 @@ impl Samples {
     }
 
     /// Drops the samples of `family`'s SSTs that no longer exist.
-    fn forget(&self, family: Family, lives: impl Fn(u64) -> bool) {
-        self.tables().retain(|(f, id), _| *f != family || lives(*id));
+    fn prune(&self, family: ColumnFamily, is_live: impl Fn(u64) -> bool) {
+        self.tables().retain(|(f, id), _| *f != family || is_live(*id));
     }
 
-    fn tables(&self) -> MutexGuard<'_, Known> {
+    fn tables(&self) -> MutexGuard<'_, ChunkCache> {
         self.tables.lock().expect("sample cache lock poisoned")
     }
 }
@@ -145,15 +146,15 @@ fn sample(
         let (key, bytes) = entry?;
         let before = open.take().map_or(0, |chunk| chunk.bytes);
         let chunk = Chunk { last: key.into(), bytes: before + bytes };
-        if CHUNK <= chunk.bytes { chunks.push(apart(&chunk)) } else { open = Some(chunk) }
+        if CHUNK <= chunk.bytes { chunks.push(detach(&chunk)) } else { open = Some(chunk) }
     }
-    chunks.extend(open.as_ref().map(apart));
+    chunks.extend(open.as_ref().map(detach));
     Ok(chunks)
 }
 
 /// Returns a copy of `chunk` with its own key allocation, so that it does not pin the block it was
 /// read from.
-fn apart(chunk: &Chunk) -> Chunk {
+fn detach(chunk: &Chunk) -> Chunk {
     Chunk { last: Bytes::copy_from_slice(&chunk.last), bytes: chunk.bytes }
 }
 
@@ -167,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_cut_into_chunks() {
+    fn entries_are_grouped_into_chunks() {
         let entries = (0..10_u8).map(|i| Ok((Slice::from([i]), CHUNK / 4 + 1)));
         let chunks = sample(entries).unwrap();
         assert_eq!(chunks.iter().map(|chunk| chunk.last[0]).collect::<Vec<_>>(), [3, 7, 9]);

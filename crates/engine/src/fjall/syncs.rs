@@ -21,7 +21,7 @@ use std::{
 use super::journal;
 
 /// The engine's own file handles for the active journals.
-pub(super) struct Syncs {
+pub(super) struct JournalSyncer {
     dir: PathBuf,
     /// The tracked journals, oldest first. Never empty.
     journals: Mutex<Vec<Journal>>,
@@ -32,15 +32,15 @@ struct Journal {
     number: u64,
     file: Arc<File>,
     /// True if the journal's directory entry is known to be durable.
-    is_named: bool,
+    is_entry_durable: bool,
 }
 
-impl Syncs {
+impl JournalSyncer {
     /// Starts tracking the newest journal in `dir`. This process must not have written to it yet.
-    pub(super) fn new(dir: &Path) -> io::Result<Syncs> {
+    pub(super) fn new(dir: &Path) -> io::Result<JournalSyncer> {
         let newest = journal::journals(dir)?.pop().ok_or(io::ErrorKind::NotFound)?;
         let journals = Mutex::new(vec![Journal::open(newest.0, &newest.1)?]);
-        Ok(Syncs { dir: dir.to_owned(), journals })
+        Ok(JournalSyncer { dir: dir.to_owned(), journals })
     }
 
     /// Starts tracking any journals that fjall has created since the last call. Must be called
@@ -57,7 +57,7 @@ impl Syncs {
             if journal::is_used(&journal.file)? {
                 // The preceding write already went to this journal. An fsync may have failed before
                 // this handle was opened, so rewrite the data.
-                journal::write_contents_again(&path, &journal.file)?;
+                journal::rewrite_contents(&path, &journal.file)?;
             }
             journals.push(journal);
         }
@@ -74,13 +74,13 @@ impl Syncs {
         for journal in &journals {
             journal.file.sync_data()?;
         }
-        if journals.iter().any(|journal| !journal.is_named) {
+        if journals.iter().any(|journal| !journal.is_entry_durable) {
             File::open(&self.dir)?.sync_all()?;
         }
         let (first, last) = (journals[current].number, journals[journals.len() - 1].number);
         let mut now = self.journals();
         now.retain(|journal| first <= journal.number);
-        now.iter_mut().for_each(|journal| journal.is_named |= journal.number <= last);
+        now.iter_mut().for_each(|journal| journal.is_entry_durable |= journal.number <= last);
         Ok(())
     }
 
@@ -92,7 +92,7 @@ impl Syncs {
 impl Journal {
     fn open(number: u64, path: &Path) -> io::Result<Journal> {
         let file = File::options().read(true).write(true).open(path)?;
-        Ok(Journal { number, file: Arc::new(file), is_named: false })
+        Ok(Journal { number, file: Arc::new(file), is_entry_durable: false })
     }
 }
 
@@ -100,34 +100,34 @@ impl Journal {
 mod tests {
     use super::*;
 
-    fn begin(dir: &Path, number: u64, contents: &[u8]) {
+    fn write_journal(dir: &Path, number: u64, contents: &[u8]) {
         std::fs::write(dir.join(format!("{number}.jnl")), contents).unwrap();
     }
 
-    fn numbers(syncs: &Syncs) -> Vec<u64> {
-        syncs.journals().iter().map(|journal| journal.number).collect()
+    fn numbers(syncer: &JournalSyncer) -> Vec<u64> {
+        syncer.journals().iter().map(|journal| journal.number).collect()
     }
 
     #[test]
-    fn a_journal_is_synced_until_the_next_one_has_something() {
+    fn old_journal_is_synced_until_next_has_data() {
         let dir = tempfile::tempdir().unwrap();
-        begin(dir.path(), 3, b"");
-        begin(dir.path(), 4, &[1]);
-        let syncs = Syncs::new(dir.path()).unwrap();
-        syncs.follow().unwrap();
-        assert_eq!(numbers(&syncs), [4]);
-        begin(dir.path(), 5, &[0; 10]);
-        syncs.follow().unwrap();
-        syncs.sync().unwrap();
-        assert_eq!(numbers(&syncs), [4, 5], "fjall may still be writing to the old journal");
-        begin(dir.path(), 5, &[1; 10]);
-        syncs.sync().unwrap();
-        assert_eq!(numbers(&syncs), [5]);
-        begin(dir.path(), 6, &[0]);
-        begin(dir.path(), 7, &[1]);
-        syncs.follow().unwrap();
-        assert_eq!(numbers(&syncs), [5, 6, 7]);
-        syncs.sync().unwrap();
-        assert_eq!(numbers(&syncs), [7]);
+        write_journal(dir.path(), 3, b"");
+        write_journal(dir.path(), 4, &[1]);
+        let syncer = JournalSyncer::new(dir.path()).unwrap();
+        syncer.follow().unwrap();
+        assert_eq!(numbers(&syncer), [4]);
+        write_journal(dir.path(), 5, &[0; 10]);
+        syncer.follow().unwrap();
+        syncer.sync().unwrap();
+        assert_eq!(numbers(&syncer), [4, 5], "fjall may still be writing to the old journal");
+        write_journal(dir.path(), 5, &[1; 10]);
+        syncer.sync().unwrap();
+        assert_eq!(numbers(&syncer), [5]);
+        write_journal(dir.path(), 6, &[0]);
+        write_journal(dir.path(), 7, &[1]);
+        syncer.follow().unwrap();
+        assert_eq!(numbers(&syncer), [5, 6, 7]);
+        syncer.sync().unwrap();
+        assert_eq!(numbers(&syncer), [7]);
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::write_buffer::WriteBuffer;
 
 #[test]
-fn a_family_without_tables_does_not_hold_back_the_journals() {
+fn empty_column_family_does_not_pin_journals() {
     let dir = tempfile::tempdir().unwrap();
     let options = Options { memtable_bytes: 256 << 20, ..Options::default() };
     let engine = FjallEngine::open(dir.path(), &options).unwrap();
@@ -13,37 +13,37 @@ fn a_family_without_tables_does_not_hold_back_the_journals() {
         change(&mut batch);
         engine.write(batch).unwrap();
     };
-    write(&|batch| batch.put(Family::Lock, "k", "lock"));
-    write(&|batch| batch.delete(Family::Lock, "k"));
+    write(&|batch| batch.put(ColumnFamily::Lock, "k", "lock"));
+    write(&|batch| batch.delete(ColumnFamily::Lock, "k"));
     // Write more than fits in one journal.
     for number in 0..70_u8 {
-        write(&|batch| batch.put(Family::Default, vec![number], vec![number; 1 << 20]));
+        write(&|batch| batch.put(ColumnFamily::Default, vec![number], vec![number; 1 << 20]));
     }
     let core = &*engine.core;
     // The first flush starts a new journal. Compaction removes the lock column family's only SST
     // before the default column family is flushed.
-    core.keyspace(Family::Lock).rotate_memtable_and_wait().unwrap();
-    core.keyspace(Family::Lock).major_compact().unwrap();
-    assert_eq!(core.keyspace(Family::Lock).table_count(), 0);
-    core.keyspace(Family::Default).rotate_memtable_and_wait().unwrap();
-    core.keyspace(Family::Meta).rotate_memtable_and_wait().unwrap();
+    core.keyspace(ColumnFamily::Lock).rotate_memtable_and_wait().unwrap();
+    core.keyspace(ColumnFamily::Lock).major_compact().unwrap();
+    assert_eq!(core.keyspace(ColumnFamily::Lock).table_count(), 0);
+    core.keyspace(ColumnFamily::Default).rotate_memtable_and_wait().unwrap();
+    core.keyspace(ColumnFamily::Meta).rotate_memtable_and_wait().unwrap();
     assert_eq!(core.database.journal_count(), 2, "fjall should not free the old journal by itself");
 
-    write(&|batch| batch.put(Family::Default, "one", "more"));
+    write(&|batch| batch.put(ColumnFamily::Default, "one", "more"));
     core.wait_until(|| core.database.journal_count() == 1).unwrap();
 }
 
 #[test]
-fn after_one_compaction_no_cursor_passes_removed_keys() {
+fn one_compaction_removes_all_tombstones() {
     const KEYS: u32 = 10_000;
     const BATCH: usize = 500;
     let dir = tempfile::tempdir().unwrap();
     let options = Options { write_buffer_bytes: 256 << 10, ..Options::default() };
     let fjall = Arc::new(FjallEngine::open(dir.path(), &options).unwrap());
     let engine = WriteBuffer::new(fjall.clone(), dir.path(), &options).unwrap();
-    let families = [Family::Default, Family::Lock, Family::Write];
+    let families = [ColumnFamily::Default, ColumnFamily::Lock, ColumnFamily::Write];
     let keys: Vec<u32> = (0..KEYS).collect();
-    let write = |change: &dyn Fn(&mut WriteBatch, Family, Vec<u8>)| {
+    let write = |change: &dyn Fn(&mut WriteBatch, ColumnFamily, Vec<u8>)| {
         for keys in keys.chunks(BATCH) {
             let mut batch = WriteBatch::new();
             for (key, family) in keys.iter().flat_map(|key| families.map(|family| (key, family))) {
@@ -68,17 +68,17 @@ fn after_one_compaction_no_cursor_passes_removed_keys() {
 }
 
 #[test]
-fn merges_wait_for_room_and_nobody_waits_for_them() {
+fn compaction_waits_for_space_without_blocking_writes() {
     let dir = tempfile::tempdir().unwrap();
     let open = || FjallEngine::open(dir.path(), &Options::default()).unwrap();
     let runs = |engine: &FjallEngine| {
-        ::fjall::AbstractTree::l0_run_count(&engine.core.keyspace(Family::Default).tree)
+        ::fjall::AbstractTree::l0_run_count(&engine.core.keyspace(ColumnFamily::Default).tree)
     };
     let engine = open();
-    engine.core.merges.leave(u64::MAX);
+    engine.core.throttle.set_reserve(u64::MAX);
     for number in 0..8_u8 {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Default, "k", vec![number; 1000]);
+        batch.put(ColumnFamily::Default, "k", vec![number; 1000]);
         engine.write(batch).unwrap();
         engine.flush().unwrap();
     }
@@ -89,56 +89,59 @@ fn merges_wait_for_room_and_nobody_waits_for_them() {
     drop(engine);
     let engine = open();
     engine.core.wait_until(|| runs(&engine) < 4).unwrap();
-    let found = engine.snapshot().unwrap().get(Family::Default, b"k").unwrap().unwrap();
+    let found = engine.snapshot().unwrap().get(ColumnFamily::Default, b"k").unwrap().unwrap();
     assert_eq!(found, vec![7; 1000]);
 }
 
 #[test]
-fn a_writer_does_not_wait_for_a_merge_that_was_never_started() {
+fn write_does_not_stall_without_running_compaction() {
     use ::fjall::AbstractTree;
     let dir = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(dir.path(), &Options::default()).unwrap();
-    let tree = &engine.core.keyspace(Family::Default).tree;
+    let tree = &engine.core.keyspace(ColumnFamily::Default).tree;
     // These flushes do not request a compaction. The same state arises when the requests arrive
     // while another compaction holds the next level.
-    for _ in 0..=RUNS_MAX {
+    for _ in 0..=L0_RUNS_MAX {
         tree.insert("k", "old", 0);
         tree.flush_active_memtable(0).unwrap();
     }
-    assert!(!engine.core.runs_are_few(Family::Default));
+    assert!(!engine.core.can_add_l0_run(ColumnFamily::Default));
     let mut batch = WriteBatch::new();
-    batch.put(Family::Default, "k", "new");
+    batch.put(ColumnFamily::Default, "k", "new");
     engine.write(batch).unwrap();
     engine.flush().unwrap();
-    engine.core.wait_until(|| engine.core.runs_are_few(Family::Default)).unwrap();
-    assert_eq!(engine.snapshot().unwrap().get(Family::Default, b"k").unwrap().unwrap(), "new");
+    engine.core.wait_until(|| engine.core.can_add_l0_run(ColumnFamily::Default)).unwrap();
+    assert_eq!(
+        engine.snapshot().unwrap().get(ColumnFamily::Default, b"k").unwrap().unwrap(),
+        "new"
+    );
 }
 
 #[test]
-fn large_values_are_merged_before_there_are_many_tables_of_them() {
+fn large_values_keep_l0_run_count_low() {
     const VALUE: usize = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let options = Options { memtables_bytes: 3 << 20, ..Options::default() };
     let engine = FjallEngine::open(dir.path(), &options).unwrap();
     let runs = || {
-        let tree = &engine.core.keyspace(Family::Default).tree;
+        let tree = &engine.core.keyspace(ColumnFamily::Default).tree;
         ::fjall::AbstractTree::l0_run_count(tree)
     };
     let write = |number: u8| {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Default, "k", vec![number; VALUE]);
+        batch.put(ColumnFamily::Default, "k", vec![number; VALUE]);
         engine.write(batch).unwrap();
     };
-    let mut most = 0;
+    let mut peak = 0;
     for number in 0..40 {
         write(number);
-        most = most.max(runs());
+        peak = peak.max(runs());
     }
-    assert!(most <= RUNS_MIN + SEALED_MEMTABLES_MAX + 1, "{most} runs");
+    assert!(peak <= L0_COMPACTION_TRIGGER + SEALED_MEMTABLES_MAX + 1, "{peak} runs");
 
     // Compactions that are waiting for disk space must not stall writes until L0 nears fjall's own
     // limit.
-    engine.core.merges.leave(u64::MAX);
+    engine.core.throttle.set_reserve(u64::MAX);
     (0..24).for_each(write);
-    assert!(RUNS_MIN + SEALED_MEMTABLES_MAX + 1 < runs());
+    assert!(L0_COMPACTION_TRIGGER + SEALED_MEMTABLES_MAX + 1 < runs());
 }

@@ -13,7 +13,7 @@ use lsm_tree::{
 };
 
 use super::Core;
-use crate::Family;
+use crate::ColumnFamily;
 
 /// A double-ended iterator over the pairs in a key range.
 pub(super) type Pairs = Box<dyn DoubleEndedIterator<Item = lsm_tree::Result<InternalValue>> + Send>;
@@ -25,48 +25,48 @@ pub(super) type Bounds = (Bound<Slice>, Bound<Slice>);
 pub(super) struct View {
     /// Prevents compactions from dropping the versions that this view can see.
     snapshot: ::fjall::Snapshot,
-    families: [Held; Family::ALL.len()],
+    families: [FamilyView; ColumnFamily::ALL.len()],
 }
 
 /// The memtables and SSTs of one column family. Closures capture lsm-tree's version types, which
 /// are not public.
-struct Held {
+struct FamilyView {
     /// The active memtable followed by the sealed ones, newest first.
     memtables: Vec<Arc<Memtable>>,
     /// True if `memtables` includes every sealed memtable.
-    is_whole: bool,
-    tables: Box<Tables>,
+    is_complete: bool,
+    tables: Box<VisitTables>,
     range: Box<Range>,
 }
 
 /// Visits SSTs, newest first, until the visitor returns true. If a key is given, only visits the
 /// SSTs that may contain it.
-type Tables = dyn Fn(Option<&[u8]>, &mut Enough<'_>) + Send + Sync;
-type Enough<'a> = dyn FnMut(&Table) -> bool + 'a;
+type VisitTables = dyn Fn(Option<&[u8]>, &mut Visitor<'_>) + Send + Sync;
+type Visitor<'a> = dyn FnMut(&Table) -> bool + 'a;
 type Range = dyn Fn(&Bounds, SeqNo) -> Pairs + Send + Sync;
 
 impl View {
     /// Captures the current state. `previous` is the last published view. There must be no
     /// concurrent writes.
-    pub(super) fn of(core: &Core, before: Option<&View>) -> View {
+    pub(super) fn of(core: &Core, previous: Option<&View>) -> View {
         let snapshot = core.database.snapshot();
-        let held = |family| {
-            let before = before.map(|view| &*view.family(family).memtables);
-            Held::of(core.keyspace(family), before.unwrap_or_default())
+        let cf = |family| {
+            let previous = previous.map(|view| &*view.family(family).memtables);
+            FamilyView::of(core.keyspace(family), previous.unwrap_or_default())
         };
-        View { snapshot, families: Family::ALL.map(held) }
+        View { snapshot, families: ColumnFamily::ALL.map(cf) }
     }
 
-    fn family(&self, family: Family) -> &Held {
+    fn family(&self, family: ColumnFamily) -> &FamilyView {
         &self.families[family as usize]
     }
 
-    pub(super) fn get(&self, family: Family, key: &[u8]) -> lsm_tree::Result<Option<Slice>> {
-        let (held, seqno) = (self.family(family), self.snapshot.seqno());
-        let found = if held.is_whole {
-            match held.memtables.iter().find_map(|memtable| memtable.get(key, seqno)) {
+    pub(super) fn get(&self, family: ColumnFamily, key: &[u8]) -> lsm_tree::Result<Option<Slice>> {
+        let (cf, seqno) = (self.family(family), self.snapshot.seqno());
+        let found = if cf.is_complete {
+            match cf.memtables.iter().find_map(|memtable| memtable.get(key, seqno)) {
                 Some(found) => Some(found),
-                None => held.in_tables(key, seqno)?,
+                None => cf.in_tables(key, seqno)?,
             }
         } else {
             let only = || Bound::Included(Slice::from(key));
@@ -75,49 +75,53 @@ impl View {
         Ok(found.filter(|found| !found.is_tombstone()).map(|found| found.value))
     }
 
-    pub(super) fn range(&self, family: Family, bounds: &Bounds) -> Pairs {
+    pub(super) fn range(&self, family: ColumnFamily, bounds: &Bounds) -> Pairs {
         (self.family(family).range)(bounds, self.snapshot.seqno())
     }
 
     /// Returns true if any SST of `family` satisfies `predicate`.
-    pub(super) fn has_table(&self, family: Family, is_it: impl Fn(&Table) -> bool) -> bool {
+    pub(super) fn has_table(
+        &self,
+        family: ColumnFamily,
+        predicate: impl Fn(&Table) -> bool,
+    ) -> bool {
         let mut found = false;
         (self.family(family).tables)(None, &mut |table| {
-            found = is_it(table);
+            found = predicate(table);
             found
         });
         found
     }
 
     /// Returns the memtable that was active when the view was captured.
-    pub(super) fn memtable(&self, family: Family) -> &Memtable {
+    pub(super) fn memtable(&self, family: ColumnFamily) -> &Memtable {
         &self.family(family).memtables[0]
     }
 }
 
-impl Held {
-    fn of(keyspace: &Keyspace, before: &[Arc<Memtable>]) -> Held {
+impl FamilyView {
+    fn of(keyspace: &Keyspace, previous: &[Arc<Memtable>]) -> FamilyView {
         let tree = &keyspace.tree;
         let latest = tree.get_version_history_lock().latest_version();
         // Count the sealed memtables before reading the SST list, so that a memtable flushed in
         // between is in that list.
-        let waiting = tree.sealed_memtable_count();
+        let sealed = tree.sealed_memtable_count();
         let version = tree.current_version();
         let mut memtables = vec![Arc::clone(&latest.active_memtable)];
-        let older = before.iter().filter(|memtable| memtable.id() != latest.active_memtable.id());
-        memtables.extend(older.take(waiting).cloned());
+        let older = previous.iter().filter(|memtable| memtable.id() != latest.active_memtable.id());
+        memtables.extend(older.take(sealed).cloned());
         // Memtable IDs are consecutive, so a gap means that one is missing. A large batch can fill
         // several memtables that no earlier view has seen.
-        let is_whole = waiting < memtables.len()
+        let is_complete = sealed < memtables.len()
             && memtables.windows(2).all(|pair| pair[0].id() == pair[1].id() + 1);
-        Held {
+        FamilyView {
             memtables,
-            is_whole,
-            tables: Box::new(move |key, is_enough| {
+            is_complete,
+            tables: Box::new(move |key, visit| {
                 let runs = version.iter_levels().flat_map(|level| level.iter());
                 let _ = match key {
-                    Some(key) => runs.filter_map(|run| run.get_for_key(key)).any(is_enough),
-                    None => runs.flat_map(|run| run.iter()).any(is_enough),
+                    Some(key) => runs.filter_map(|run| run.get_for_key(key)).any(visit),
+                    None => runs.flat_map(|run| run.iter()).any(visit),
                 };
             }),
             range: Box::new(move |bounds, seqno| {

@@ -6,7 +6,7 @@ use ::rust_rocksdb::{DBRawIterator, ReadOptions};
 use types::KeyRange;
 
 use super::{View, ViewInner};
-use crate::{Family, Iter, Result};
+use crate::{ColumnFamily, Iter, Result};
 
 /// The readahead size for large scans.
 const SCAN_READAHEAD: usize = 2 << 20;
@@ -21,19 +21,24 @@ pub(super) struct RocksIter {
 }
 
 impl RocksIter {
-    pub(super) fn new(view: &View, family: Family, range: &KeyRange) -> RocksIter {
+    pub(super) fn new(view: &View, family: ColumnFamily, range: &KeyRange) -> RocksIter {
         RocksIter::with(ReadOptions::default(), view, family, range)
     }
 
     /// Creates an iterator for a large scan. It uses readahead and does not fill the block cache.
-    pub(super) fn scan(view: &View, family: Family, range: &KeyRange) -> RocksIter {
+    pub(super) fn scan(view: &View, family: ColumnFamily, range: &KeyRange) -> RocksIter {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         options.set_readahead_size(SCAN_READAHEAD);
         RocksIter::with(options, view, family, range)
     }
 
-    fn with(mut options: ReadOptions, view: &View, family: Family, range: &KeyRange) -> RocksIter {
+    fn with(
+        mut options: ReadOptions,
+        view: &View,
+        family: ColumnFamily,
+        range: &KeyRange,
+    ) -> RocksIter {
         let view = view.0.clone();
         options.set_snapshot(&view.snapshot);
         options.set_iterate_lower_bound(&range.start[..]);

@@ -9,7 +9,7 @@ use types::{Bytes, KeyRange};
 
 use super::{Core, View, iter::RocksIter};
 use crate::{
-    Family, Iter, KEY_BYTES_MAX, Result,
+    ColumnFamily, Iter, KEY_BYTES_MAX, Result,
     middle::{EXACT_BYTES, every_pair, middle_of, settle},
 };
 
@@ -18,7 +18,7 @@ use crate::{
 const STEPS_MAX: usize = 128;
 
 /// Returns the approximate size of the keys and values in `range`.
-pub(super) fn bytes(core: &Core, family: Family, range: &KeyRange) -> Result<u64> {
+pub(super) fn bytes(core: &Core, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
     if range.is_empty() {
         return Ok(0);
     }
@@ -37,7 +37,11 @@ pub(super) fn bytes(core: &Core, family: Family, range: &KeyRange) -> Result<u64
 }
 
 /// Returns a key that splits `range` roughly in half by size.
-pub(super) fn middle_key(view: &View, family: Family, range: &KeyRange) -> Result<Option<Bytes>> {
+pub(super) fn middle_key(
+    view: &View,
+    family: ColumnFamily,
+    range: &KeyRange,
+) -> Result<Option<Bytes>> {
     let core = &view.0.core;
     let mut iter = RocksIter::new(view, family, range);
     let total = bytes(core, family, range)?;

@@ -25,7 +25,7 @@ impl<V: Value> Cursor<V> {
 
     /// Moves to the first entry at or after `key`.
     pub(crate) fn seek(&mut self, key: &[u8]) {
-        self.put(self.tree.at_or_after(key.max(&self.range.start)));
+        self.move_to(self.tree.at_or_after(key.max(&self.range.start)));
     }
 
     /// Moves to the last entry at or before `key`.
@@ -33,18 +33,18 @@ impl<V: Value> Cursor<V> {
         if !self.range.end.is_empty() && &self.range.end[..] <= key {
             self.seek_to_last();
         } else {
-            self.put(self.tree.at_or_before(key));
+            self.move_to(self.tree.at_or_before(key));
         }
     }
 
     /// Moves to the first entry of the range.
     pub(crate) fn seek_to_first(&mut self) {
-        self.put(self.tree.at_or_after(&self.range.start));
+        self.move_to(self.tree.at_or_after(&self.range.start));
     }
 
     /// Moves to the last entry of the range.
     pub(crate) fn seek_to_last(&mut self) {
-        self.put(match &self.range.end[..] {
+        self.move_to(match &self.range.end[..] {
             [] => self.tree.last(),
             end => self.tree.before(end),
         });
@@ -52,12 +52,12 @@ impl<V: Value> Cursor<V> {
 
     /// Moves to the next entry. An invalid cursor stays invalid.
     pub(crate) fn next(&mut self) {
-        self.put(self.at.as_ref().and_then(|at| at.next(&self.tree)));
+        self.move_to(self.at.as_ref().and_then(|at| at.next(&self.tree)));
     }
 
     /// Moves to the previous entry. An invalid cursor stays invalid.
     pub(crate) fn prev(&mut self) {
-        self.put(self.at.as_ref().and_then(|at| at.prev(&self.tree)));
+        self.move_to(self.at.as_ref().and_then(|at| at.prev(&self.tree)));
     }
 
     /// Returns the last key among the next `entries` entries in the direction of `step`, counting
@@ -72,11 +72,11 @@ impl<V: Value> Cursor<V> {
     }
 
     /// Invalidates the cursor.
-    pub(crate) fn leave(&mut self) {
+    pub(crate) fn invalidate(&mut self) {
         self.at = None;
     }
 
-    fn put(&mut self, at: Option<Position<V>>) {
+    fn move_to(&mut self, at: Option<Position<V>>) {
         self.at = at.filter(|at| self.range.contains(&at.entry().key));
     }
 }

@@ -72,8 +72,8 @@ impl<T: Keyed> Sorted<T> {
             Ordering::Greater => return Err(self.items.len()),
             Ordering::Equal => {}
         }
-        let alike = self.hints[from..].partition_point(|other| *other == hint);
-        let found = self.items[from..from + alike].binary_search_by(|item| item.key().cmp(key));
+        let ties = self.hints[from..].partition_point(|other| *other == hint);
+        let found = self.items[from..from + ties].binary_search_by(|item| item.key().cmp(key));
         found.map(|at| from + at).map_err(|at| from + at)
     }
 
@@ -86,7 +86,7 @@ impl<T: Keyed> Sorted<T> {
         self.items.insert(at, item);
         match hint {
             Some(hint) => self.hints.insert(at, hint),
-            None => self.take_hints(),
+            None => self.rebuild_hints(),
         }
     }
 
@@ -99,19 +99,19 @@ impl<T: Keyed> Sorted<T> {
     /// Splits the list and returns the items from index `at` onward.
     pub(super) fn split_off(&mut self, at: usize) -> Sorted<T> {
         let mut right = Sorted { items: self.items.split_off(at), ..Sorted::default() };
-        self.take_hints();
-        right.take_hints();
+        self.rebuild_hints();
+        right.rebuild_hints();
         right
     }
 
     /// Appends items whose keys are greater than all keys in the list.
     pub(super) fn extend(&mut self, right: &[T]) {
         self.items.extend_from_slice(right);
-        self.take_hints();
+        self.rebuild_hints();
     }
 
     /// Recomputes the common prefix and all hints.
-    fn take_hints(&mut self) {
+    fn rebuild_hints(&mut self) {
         let [first, .., last] = &self.items[..] else {
             self.common = self.items.first().map_or(0, |only| only.key().len());
             self.hints = vec![0; self.items.len()];
@@ -152,15 +152,15 @@ mod tests {
     }
 
     #[test]
-    fn finds_what_a_plain_list_has() {
+    fn find_matches_binary_search_on_vec() {
         for seed in 0..300 {
             let mut rng = Rng::new(seed);
             let (mut list, mut model) = (Sorted::<Bytes>::default(), Vec::<Bytes>::new());
             for _ in 0..100 {
                 let key = key(&mut rng);
-                let place = model.binary_search(&key);
-                assert_eq!(list.find(&key), place, "seed {seed}, {key:?} in {model:?}");
-                match place {
+                let expected = model.binary_search(&key);
+                assert_eq!(list.find(&key), expected, "seed {seed}, {key:?} in {model:?}");
+                match expected {
                     Ok(at) => {
                         model.remove(at);
                         assert_eq!(list.remove(at), key);
@@ -171,11 +171,11 @@ mod tests {
                     }
                     Err(at) => {
                         let right = list.split_off(at);
-                        let cut = model.split_off(at);
-                        assert_eq!(right.items(), cut);
+                        let tail = model.split_off(at);
+                        assert_eq!(right.items(), tail);
                         if rng.chance(0.5) {
                             list.extend(right.items());
-                            model.extend(cut);
+                            model.extend(tail);
                         }
                     }
                 }

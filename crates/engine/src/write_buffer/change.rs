@@ -8,7 +8,7 @@
 use types::Bytes;
 
 use crate::{
-    Family,
+    ColumnFamily,
     tree::{Tree, Value},
 };
 
@@ -40,19 +40,19 @@ impl Value for Change {
 }
 
 /// The lock column family. Most of its keys are deleted before their layer is drained.
-pub(super) const SHORTLIVED: Family = Family::Lock;
+pub(super) const LOCK_CF: ColumnFamily = ColumnFamily::Lock;
 
 /// Sets the [`LOCK_CF`] key `key` to `value`, or deletes it if `value` is `None`. `in_base` must be
 /// true if the key may exist beneath this layer.
-pub(super) fn write_shortlived(
+pub(super) fn write_lock(
     changes: &mut Tree<Change>,
     key: &Bytes,
     value: Option<Bytes>,
-    is_below: bool,
+    in_base: bool,
 ) {
     let is_new = match changes.get(key) {
         Some(change) => matches!(change, Change::New(_)),
-        None => !is_below,
+        None => !in_base,
     };
     match value {
         Some(value) if is_new => changes.insert(key, Change::New(value)),

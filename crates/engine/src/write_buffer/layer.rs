@@ -9,7 +9,7 @@ use super::{
     window::{Direction, Open, Window},
 };
 use crate::{
-    Error, Family, Iter, REMOVED_MAX, Result, Snapshot,
+    ColumnFamily, Error, Iter, Result, Snapshot, TOMBSTONES_MAX,
     families::Families,
     tree::{Cursor, Entry, Position},
 };
@@ -18,49 +18,56 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(super) struct Layer {
     pub(super) changes: Families<Change>,
-    pub(super) below: Arc<dyn Snapshot>,
+    pub(super) base: Arc<dyn Snapshot>,
 }
 
 impl Snapshot for Layer {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         match self.changes[family].get(key) {
             Some(change) => Ok(change.value().cloned()),
-            None => self.below.get(family, key),
+            None => self.base.get(family, key),
         }
     }
 
-    fn iter(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.over(|below, family, range| below.iter(family, range), family, range, usize::MAX)
+    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.merged_iter(|base, family, range| base.iter(family, range), family, range, usize::MAX)
     }
 
-    fn iter_briefly(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        let open: Open = |below, family, range| below.iter_briefly(family, range);
-        self.over(open, family, range, REMOVED_MAX)
+    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        let open: Open = |base, family, range| base.iter_bounded(family, range);
+        self.merged_iter(open, family, range, TOMBSTONES_MAX)
     }
 
-    fn scan(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
-        self.over(|below, family, range| below.scan(family, range), family, range, usize::MAX)
+    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.merged_iter(|base, family, range| base.scan(family, range), family, range, usize::MAX)
     }
 }
 
 impl Layer {
     /// Returns an iterator that merges the changes with the base. It skips at most `tombstones_max`
     /// buffered deletes in one move.
-    fn over(
+    fn merged_iter(
         &self,
         open: Open,
-        family: Family,
+        family: ColumnFamily,
         range: &KeyRange,
-        removed_max: usize,
+        tombstones_max: usize,
     ) -> Result<Box<dyn Iter>> {
         let changes = &self.changes[family];
         if changes.first_in(range).is_none() {
-            return open(&*self.below, family, range);
+            return open(&*self.base, family, range);
         }
         let changes = Cursor::new(changes, range);
-        let below = Window::new(Arc::clone(&self.below), open, family, range);
-        let (direction, reach) = (Direction::Forward, 1);
-        Ok(Box::new(LayerIter { changes, below, removed_max, direction, reach, current: None }))
+        let base = Window::new(Arc::clone(&self.base), open, family, range);
+        let (direction, lookahead) = (Direction::Forward, 1);
+        Ok(Box::new(LayerIter {
+            changes,
+            base,
+            tombstones_max,
+            direction,
+            lookahead,
+            current: None,
+        }))
     }
 }
 
@@ -70,19 +77,19 @@ impl Layer {
 /// direction of the last move. A change shadows a base pair with the same key.
 struct LayerIter {
     changes: Cursor<Change>,
-    below: Window,
-    removed_max: usize,
+    base: Window,
+    tombstones_max: usize,
     direction: Direction,
     /// The number of changes that the next window of the base will span.
-    reach: usize,
-    current: Option<Part>,
+    lookahead: usize,
+    current: Option<Source>,
 }
 
 /// The source of the iterator's current pair.
 #[derive(Clone, Copy, Debug)]
-enum Part {
+enum Source {
     Changes,
-    Below,
+    Base,
 }
 
 impl LayerIter {
@@ -91,12 +98,12 @@ impl LayerIter {
         &mut self,
         direction: Direction,
         changes: impl FnOnce(&mut Cursor<Change>),
-        below: impl FnOnce(&mut Window) -> Result<()>,
+        base: impl FnOnce(&mut Window) -> Result<()>,
     ) -> Result<bool> {
-        (self.direction, self.reach) = (direction, 1);
+        (self.direction, self.lookahead) = (direction, 1);
         self.current = None;
         changes(&mut self.changes);
-        below(&mut self.below)?;
+        base(&mut self.base)?;
         self.settle()
     }
 
@@ -106,8 +113,8 @@ impl LayerIter {
         direction: Direction,
         changes: fn(&mut Cursor<Change>),
     ) -> Result<bool> {
-        self.seek_with(direction, changes, |below| {
-            below.seek_to_first(direction);
+        self.seek_with(direction, changes, |base| {
+            base.seek_to_first(direction);
             Ok(())
         })
     }
@@ -115,11 +122,11 @@ impl LayerIter {
     /// Opens the next window of the base, unless the base has already been searched up to the next
     /// change. Each window spans twice as many changes as the previous one. After the last change,
     /// the window covers the rest of the range.
-    fn look_below(&mut self) -> Result<()> {
+    fn extend_base(&mut self) -> Result<()> {
         let until = match self.changes.entry() {
-            Some(change) if self.below.has_seen(&change.key) => return Ok(()),
+            Some(change) if self.base.has_seen(&change.key) => return Ok(()),
             Some(_) => self.changes.ahead(
-                self.reach,
+                self.lookahead,
                 match self.direction {
                     Direction::Forward => Position::next,
                     Direction::Backward => Position::prev,
@@ -127,50 +134,50 @@ impl LayerIter {
             ),
             None => None,
         };
-        self.reach = self.reach.saturating_mul(2);
-        self.below.look(until.as_deref())
+        self.lookahead = self.lookahead.saturating_mul(2);
+        self.base.open_next(until.as_deref())
     }
 
     /// Moves to the first visible pair in the current direction, skipping deleted keys.
     fn settle(&mut self) -> Result<bool> {
         self.current = None;
-        let mut removed = 0;
+        let mut tombstones = 0;
         loop {
-            if self.below.pair().is_none() {
-                self.look_below()?;
+            if self.base.pair().is_none() {
+                self.extend_base()?;
             }
-            let below = self.below.pair();
+            let base = self.base.pair();
             let Some(change) = self.changes.entry() else {
-                self.current = below.map(|_| Part::Below);
+                self.current = base.map(|_| Source::Base);
                 return Ok(self.current.is_some());
             };
-            let order = match (below, self.direction) {
+            let order = match (base, self.direction) {
                 (None, _) => Ordering::Less,
-                (Some(below), Direction::Forward) => change.key[..].cmp(below.key()),
-                (Some(below), Direction::Backward) => below.key().cmp(&change.key),
+                (Some(base), Direction::Forward) => change.key[..].cmp(base.key()),
+                (Some(base), Direction::Backward) => base.key().cmp(&change.key),
             };
             if order == Ordering::Greater {
-                self.current = Some(Part::Below);
+                self.current = Some(Source::Base);
                 return Ok(true);
             }
             if change.value.value().is_some() {
-                self.current = Some(Part::Changes);
+                self.current = Some(Source::Changes);
                 return Ok(true);
             }
-            if removed == self.removed_max {
+            if tombstones == self.tombstones_max {
                 return Err(Error::Interrupted);
             }
-            self.pass_change()?;
-            removed += 1;
+            self.skip_change()?;
+            tombstones += 1;
         }
     }
 
     /// Advances past the current change and any base pair that it shadows.
-    fn pass_change(&mut self) -> Result<()> {
-        let below = self.below.pair();
-        let hides = |entry: &Entry<_>| below.is_some_and(|below| below.key() == entry.key);
+    fn skip_change(&mut self) -> Result<()> {
+        let base = self.base.pair();
+        let hides = |entry: &Entry<_>| base.is_some_and(|base| base.key() == entry.key);
         if self.changes.entry().is_some_and(hides) {
-            self.below.step()?;
+            self.base.step()?;
         }
         match self.direction {
             Direction::Forward => self.changes.next(),
@@ -180,7 +187,7 @@ impl LayerIter {
     }
 
     /// Moves to the next visible pair in `direction`.
-    fn move_on(&mut self, direction: Direction) -> Result<bool> {
+    fn advance(&mut self, direction: Direction) -> Result<bool> {
         if self.direction != direction {
             // On a change of direction, the sources may be on either side of the current key. Seek
             // both back to it first.
@@ -191,8 +198,8 @@ impl LayerIter {
             };
         }
         match self.current.take() {
-            Some(Part::Changes) => self.pass_change()?,
-            Some(Part::Below) => self.below.step()?,
+            Some(Source::Changes) => self.skip_change()?,
+            Some(Source::Base) => self.base.step()?,
             None => return Ok(false),
         }
         self.settle()
@@ -202,26 +209,26 @@ impl LayerIter {
         self.changes.entry().expect("iterator must be valid")
     }
 
-    fn changed(&self) -> &Bytes {
+    fn changed_value(&self) -> &Bytes {
         self.change().value.value().expect("iterator must not stop on a deleted key")
     }
 
-    fn unchanged(&self) -> &dyn Iter {
-        self.below.pair().expect("iterator must be valid")
+    fn base_iter(&self) -> &dyn Iter {
+        self.base.pair().expect("iterator must be valid")
     }
 }
 
 impl Iter for LayerIter {
     fn seek(&mut self, key: &[u8]) -> Result<bool> {
-        self.seek_with(Direction::Forward, |changes| changes.seek(key), |below| below.seek(key))
+        self.seek_with(Direction::Forward, |changes| changes.seek(key), |base| base.seek(key))
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool> {
         self.seek_with(
             Direction::Backward,
             |changes| changes.seek_for_prev(key),
-            |below| {
-                below.seek_for_prev(key);
+            |base| {
+                base.seek_for_prev(key);
                 Ok(())
             },
         )
@@ -236,11 +243,11 @@ impl Iter for LayerIter {
     }
 
     fn next(&mut self) -> Result<bool> {
-        self.move_on(Direction::Forward)
+        self.advance(Direction::Forward)
     }
 
     fn prev(&mut self) -> Result<bool> {
-        self.move_on(Direction::Backward)
+        self.advance(Direction::Backward)
     }
 
     fn valid(&self) -> bool {
@@ -249,29 +256,29 @@ impl Iter for LayerIter {
 
     fn key(&self) -> &[u8] {
         match self.current.expect("iterator must be valid") {
-            Part::Changes => &self.change().key,
-            Part::Below => self.unchanged().key(),
+            Source::Changes => &self.change().key,
+            Source::Base => self.base_iter().key(),
         }
     }
 
     fn value(&self) -> &[u8] {
         match self.current.expect("iterator must be valid") {
-            Part::Changes => self.changed(),
-            Part::Below => self.unchanged().value(),
+            Source::Changes => self.changed_value(),
+            Source::Base => self.base_iter().value(),
         }
     }
 
     fn key_bytes(&self) -> Bytes {
         match self.current.expect("iterator must be valid") {
-            Part::Changes => self.change().key.clone(),
-            Part::Below => self.unchanged().key_bytes(),
+            Source::Changes => self.change().key.clone(),
+            Source::Base => self.base_iter().key_bytes(),
         }
     }
 
     fn value_bytes(&self) -> Bytes {
         match self.current.expect("iterator must be valid") {
-            Part::Changes => self.changed().clone(),
-            Part::Below => self.unchanged().value_bytes(),
+            Source::Changes => self.changed_value().clone(),
+            Source::Base => self.base_iter().value_bytes(),
         }
     }
 }
@@ -285,17 +292,17 @@ mod tests {
 
     /// A snapshot wrapper that records the range of every iterator opened on it.
     #[derive(Debug)]
-    struct Asked {
+    struct RecordingSnapshot {
         snapshot: Arc<dyn Snapshot>,
         ranges: Mutex<Vec<KeyRange>>,
     }
 
-    impl Snapshot for Asked {
-        fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+    impl Snapshot for RecordingSnapshot {
+        fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
             self.snapshot.get(family, key)
         }
 
-        fn iter(&self, family: Family, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
             self.ranges.lock().unwrap().push(range.clone());
             self.snapshot.iter(family, range)
         }
@@ -306,34 +313,38 @@ mod tests {
     }
 
     #[test]
-    fn who_stops_among_the_changes_has_not_looked_at_what_lies_behind_them() {
+    fn scan_within_changes_does_not_read_base_beyond_them() {
         let engine = MemoryEngine::new();
         let mut batch = WriteBatch::new();
-        [0, 5, 55, 200].into_iter().for_each(|at| batch.put(Family::Default, key(at), "below"));
+        [0, 5, 55, 200]
+            .into_iter()
+            .for_each(|at| batch.put(ColumnFamily::Default, key(at), "below"));
         engine.write(batch).unwrap();
-        let below =
-            Arc::new(Asked { snapshot: engine.snapshot().unwrap(), ranges: Mutex::default() });
-        let mut layer = Layer { changes: Families::default(), below: below.clone() };
+        let base = Arc::new(RecordingSnapshot {
+            snapshot: engine.snapshot().unwrap(),
+            ranges: Mutex::default(),
+        });
+        let mut layer = Layer { changes: Families::default(), base: base.clone() };
         for number in 10..60 {
-            layer.changes[Family::Default].insert(&key(number), Change::Put("above".into()));
+            layer.changes[ColumnFamily::Default].insert(&key(number), Change::Put("above".into()));
         }
-        let mut iter = layer.iter(Family::Default, &KeyRange::all()).unwrap();
+        let mut iter = layer.iter(ColumnFamily::Default, &KeyRange::all()).unwrap();
         let mut found = Vec::new();
-        let mut is_there = iter.seek_to_first().unwrap();
-        while is_there && found.len() < 52 {
+        let mut is_valid = iter.seek_to_first().unwrap();
+        while is_valid && found.len() < 52 {
             found.push(iter.key()[0]);
-            is_there = found.len() == 52 || iter.next().unwrap();
+            is_valid = found.len() == 52 || iter.next().unwrap();
         }
         assert_eq!(found, [0, 5].into_iter().chain(10..60).collect::<Vec<_>>());
-        let asked = std::mem::take(&mut *below.ranges.lock().unwrap());
-        assert!(asked.iter().all(|range| !range.contains(&key(60))), "{asked:?}");
-        assert!(asked.len() < 10, "{asked:?}");
+        let ranges = std::mem::take(&mut *base.ranges.lock().unwrap());
+        assert!(ranges.iter().all(|range| !range.contains(&key(60))), "{ranges:?}");
+        assert!(ranges.len() < 10, "{ranges:?}");
         assert!(iter.next().unwrap() && iter.key() == &[200][..]);
         assert!(!iter.next().unwrap());
 
         assert!(iter.seek_for_prev(&[57]).unwrap() && iter.prev().unwrap());
         assert_eq!(iter.key(), [56]);
-        let asked = std::mem::take(&mut *below.ranges.lock().unwrap());
-        assert!(asked.iter().all(|range| !range.contains(&key(10))), "{asked:?}");
+        let ranges = std::mem::take(&mut *base.ranges.lock().unwrap());
+        assert!(ranges.iter().all(|range| !range.contains(&key(10))), "{ranges:?}");
     }
 }

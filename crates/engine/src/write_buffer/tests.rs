@@ -14,11 +14,11 @@ fn buffered(engine: &MemoryEngine, bytes: u64) -> WriteBuffer {
 
 fn put(engine: &dyn Engine, number: u64) -> Result<()> {
     let mut batch = WriteBatch::new();
-    for family in Family::ALL {
+    for family in ColumnFamily::ALL {
         // Reuse seven keys, so that most writes are overwrites.
         batch.put(family, (number % 7).to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
     }
-    batch.put(Family::Meta, "last", number.to_be_bytes().to_vec());
+    batch.put(ColumnFamily::Meta, "last", number.to_be_bytes().to_vec());
     engine.write(batch)
 }
 
@@ -27,7 +27,7 @@ fn put(engine: &dyn Engine, number: u64) -> Result<()> {
 fn last(engine: &dyn Engine) -> u64 {
     let snapshot = engine.snapshot().unwrap();
     let number = |key: &[u8]| {
-        let value = snapshot.get(Family::Meta, key).unwrap()?;
+        let value = snapshot.get(ColumnFamily::Meta, key).unwrap()?;
         Some(u64::from_be_bytes(value[..].try_into().unwrap()))
     };
     let last = number(b"last").unwrap_or(0);
@@ -39,9 +39,9 @@ fn last(engine: &dyn Engine) -> u64 {
 }
 
 #[test]
-fn a_write_that_finds_the_buffer_full_is_a_stall() {
+fn write_to_full_buffer_counts_as_stall() {
     let engine = buffered(&MemoryEngine::new(), 1);
-    let no_drain = engine.core.shortlived();
+    let no_drain = engine.core.lock_keys();
     put(&engine, 1).unwrap();
     assert_eq!(engine.statistics().stalls, Stalls::default());
     std::thread::scope(|scope| {
@@ -56,17 +56,17 @@ fn a_write_that_finds_the_buffer_full_is_a_stall() {
 }
 
 #[test]
-fn a_batch_larger_than_the_buffer_is_written_through() {
+fn oversized_batch_is_written_through() {
     let disk = MemoryEngine::new();
     let engine = buffered(&disk, 1 << 20);
     let mut batch = WriteBatch::new();
-    batch.put(Family::Default, "key", vec![0; WRITE_THROUGH_BYTES]);
+    batch.put(ColumnFamily::Default, "key", vec![0; WRITE_THROUGH_BYTES]);
     engine.write(batch).unwrap();
-    assert_eq!((engine.core.writer().waiting(), disk.statistics().batches), (0, 1));
+    assert_eq!((engine.core.writer().buffered_bytes(), disk.statistics().batches), (0, 1));
 }
 
 #[test]
-fn a_crash_leaves_a_prefix_with_everything_that_was_synced() {
+fn crash_keeps_prefix_with_all_synced_writes() {
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
         let disk = MemoryEngine::with_journal();
@@ -82,7 +82,10 @@ fn a_crash_leaves_a_prefix_with_everything_that_was_synced() {
             }
             if rng.chance(0.1) {
                 let found = last(&disk.crash(&mut rng));
-                assert!((synced..=number).contains(&found), "recovered batch {found}, expected {synced}..={number}");
+                assert!(
+                    (synced..=number).contains(&found),
+                    "recovered batch {found}, expected {synced}..={number}"
+                );
             }
         }
         drop(engine);
@@ -91,21 +94,22 @@ fn a_crash_leaves_a_prefix_with_everything_that_was_synced() {
 }
 
 #[test]
-fn of_locks_that_are_gone_nothing_reaches_the_engine() {
+fn deleted_locks_never_reach_backing_engine() {
     let disk = MemoryEngine::with_journal();
     let engine = buffered(&disk, 1 << 20);
     let write = |locks: &[(&'static str, bool)]| {
         let mut batch = WriteBatch::new();
         for &(key, is_locked) in locks {
             match is_locked {
-                true => batch.put(Family::Lock, key, "lock"),
-                false => batch.delete(Family::Lock, key),
+                true => batch.put(ColumnFamily::Lock, key, "lock"),
+                false => batch.delete(ColumnFamily::Lock, key),
             }
         }
         engine.write(batch).unwrap();
     };
     let locks = |engine: &dyn Engine| {
-        let mut iter = engine.snapshot().unwrap().iter(Family::Lock, &KeyRange::all()).unwrap();
+        let mut iter =
+            engine.snapshot().unwrap().iter(ColumnFamily::Lock, &KeyRange::all()).unwrap();
         let mut more = iter.seek_to_first().unwrap();
         let mut found = Vec::new();
         while more {
@@ -117,7 +121,11 @@ fn of_locks_that_are_gone_nothing_reaches_the_engine() {
     write(&[("a", true), ("b", true), ("c", true)]);
     write(&[("a", false), ("a", true), ("b", false)]);
     write(&[("a", false)]);
-    assert_eq!(engine.core.writer().newest.changes[Family::Lock].bytes(), 5, "only key c and its value should be buffered");
+    assert_eq!(
+        engine.core.writer().newest.changes[ColumnFamily::Lock].bytes(),
+        5,
+        "only key c and its value should be buffered"
+    );
     engine.sync().unwrap();
     assert_eq!(locks(&disk), ["c"]);
     // A lock in the backing engine must end up deleted, however often the buffer deletes and
@@ -131,26 +139,26 @@ fn of_locks_that_are_gone_nothing_reaches_the_engine() {
 }
 
 #[test]
-fn everything_goes_down_when_nobody_writes() {
+fn idle_buffer_is_drained() {
     let disk = MemoryEngine::new();
     let engine = buffered(&disk, 1 << 30);
     let mut batch = WriteBatch::new();
-    batch.put(Family::Default, "key", vec![0; QUIET_BYTES_MIN]);
+    batch.put(ColumnFamily::Default, "key", vec![0; IDLE_FLUSH_BYTES_MIN]);
     engine.write(batch).unwrap();
-    let found = || disk.snapshot().unwrap().get(Family::Default, b"key").unwrap();
+    let found = || disk.snapshot().unwrap().get(ColumnFamily::Default, b"key").unwrap();
     while found().is_none() {
         std::thread::yield_now();
     }
 }
 
 #[test]
-fn a_failure_below_stops_everything() {
+fn backing_engine_failure_poisons_buffer() {
     let disk = MemoryEngine::with_journal();
     let engine = buffered(&disk, 1_000);
     disk.fail_next_write(ErrorKind::Other);
     // The drain fails in the background. A later write reports the error, at the latest when the
     // buffer is full.
-    let refused = (1..1_000).find_map(|number| put(&engine, number).err());
-    assert!(matches!(refused, Some(Error::Poisoned { .. })), "{refused:?}");
+    let rejected = (1..1_000).find_map(|number| put(&engine, number).err());
+    assert!(matches!(rejected, Some(Error::Poisoned { .. })), "{rejected:?}");
     assert!(engine.sync().is_err() && engine.snapshot().is_err());
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use types::{Bytes, KeyRange};
 
-use crate::{Family, Iter, Result, Snapshot};
+use crate::{ColumnFamily, Iter, Result, Snapshot};
 
 /// The direction of iteration.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -19,13 +19,13 @@ pub(super) enum Direction {
 
 /// A function that opens an iterator on a snapshot, such as [`Snapshot::iter`] or
 /// [`Snapshot::scan`].
-pub(super) type Open = fn(&dyn Snapshot, Family, &KeyRange) -> Result<Box<dyn Iter>>;
+pub(super) type Open = fn(&dyn Snapshot, ColumnFamily, &KeyRange) -> Result<Box<dyn Iter>>;
 
 /// A windowed iterator over a base snapshot.
 pub(super) struct Window {
-    below: Arc<dyn Snapshot>,
+    base: Arc<dyn Snapshot>,
     open: Open,
-    family: Family,
+    family: ColumnFamily,
     range: KeyRange,
     direction: Direction,
     /// The iterator over the current window.
@@ -37,13 +37,13 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn new(
-        below: Arc<dyn Snapshot>,
+        base: Arc<dyn Snapshot>,
         open: Open,
-        family: Family,
+        family: ColumnFamily,
         range: &KeyRange,
     ) -> Window {
         let (range, direction) = (range.clone(), Direction::Forward);
-        Window { below, open, family, range, direction, iter: None, rest: None }
+        Window { base, open, family, range, direction, iter: None, rest: None }
     }
 
     /// Starts a forward scan at the first key at or after `key`.
@@ -66,7 +66,7 @@ impl Window {
     pub(super) fn seek_for_prev(&mut self, key: &[u8]) {
         let end = match &self.range.end {
             end if !end.is_empty() && end <= key => end.clone(),
-            _ => behind(key),
+            _ => successor(key),
         };
         self.begin(Direction::Backward, KeyRange { start: self.range.start.clone(), end });
     }
@@ -92,25 +92,26 @@ impl Window {
 
     /// Opens the next window, which extends through `until`, or to the end of the range if `until`
     /// is `None`. The current window must be exhausted.
-    pub(super) fn look(&mut self, until: Option<&[u8]>) -> Result<()> {
+    pub(super) fn open_next(&mut self, until: Option<&[u8]>) -> Result<()> {
         let Some(rest) = self.rest.take() else { return Ok(()) };
-        let cut = until.map(|until| match self.direction {
-            Direction::Forward => behind(until),
+        let split = until.map(|until| match self.direction {
+            Direction::Forward => successor(until),
             Direction::Backward => Bytes::copy_from_slice(until),
         });
-        let is_inside = |cut: &Bytes| rest.start < cut && (rest.end.is_empty() || cut < &rest.end);
-        let part = match (cut.filter(is_inside), self.direction) {
+        let is_inside =
+            |split: &Bytes| rest.start < split && (rest.end.is_empty() || split < &rest.end);
+        let window = match (split.filter(is_inside), self.direction) {
             (None, _) => rest,
-            (Some(cut), Direction::Forward) => {
-                self.rest = Some(KeyRange { start: cut.clone(), end: rest.end });
-                KeyRange { start: rest.start, end: cut }
+            (Some(split), Direction::Forward) => {
+                self.rest = Some(KeyRange { start: split.clone(), end: rest.end });
+                KeyRange { start: rest.start, end: split }
             }
-            (Some(cut), Direction::Backward) => {
-                self.rest = Some(KeyRange { start: rest.start, end: cut.clone() });
-                KeyRange { start: cut, end: rest.end }
+            (Some(split), Direction::Backward) => {
+                self.rest = Some(KeyRange { start: rest.start, end: split.clone() });
+                KeyRange { start: split, end: rest.end }
             }
         };
-        let mut iter = (self.open)(&*self.below, self.family, &part)?;
+        let mut iter = (self.open)(&*self.base, self.family, &window)?;
         match self.direction {
             Direction::Forward => iter.seek_to_first()?,
             Direction::Backward => iter.seek_to_last()?,
@@ -138,6 +139,6 @@ impl Window {
 }
 
 /// Returns the smallest key greater than `key`.
-fn behind(key: &[u8]) -> Bytes {
+fn successor(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use engine::{
-    Engine, Error, Family, Kind, Options, Result,
+    ColumnFamily, Engine, Error, Kind, Options, Result,
     contract::disk::{self, copy_dir, count_numbered, files, write_numbered},
 };
 use runtime::Rng;
@@ -124,7 +124,10 @@ macro_rules! disk_tests {
                 for round in 0..2 {
                     let engine = open(&copy).unwrap();
                     let count = count_numbered(&*engine).unwrap();
-                    assert!((20..60).contains(&count), "recovered {count} batches in round {round}");
+                    assert!(
+                        (20..60).contains(&count),
+                        "recovered {count} batches in round {round}"
+                    );
                     write_numbered(&*engine, count).unwrap();
                 }
             }
@@ -188,8 +191,11 @@ macro_rules! disk_tests {
                 let old = engine.snapshot().unwrap();
                 let error = count_numbered(&*engine).unwrap_err();
                 assert!(matches!(error, Error::Corrupt { .. }), "{error}");
-                disk::is_poisoned(&*engine);
-                assert!(matches!(old.get(Family::Default, b"k"), Err(Error::Poisoned { .. })));
+                disk::assert_poisoned(&*engine);
+                assert!(matches!(
+                    old.get(ColumnFamily::Default, b"k"),
+                    Err(Error::Poisoned { .. })
+                ));
             }
 
             /// A flush that cannot write its SST must poison the engine instead of hanging.
@@ -204,7 +210,7 @@ macro_rules! disk_tests {
                 fs::rename(&live, dir.path().join("gone")).unwrap();
                 let error = engine.flush().unwrap_err();
                 assert_eq!(error.class(), ErrorClass::Fatal, "{error}");
-                disk::is_poisoned(&*engine);
+                disk::assert_poisoned(&*engine);
             }
         }
     };

@@ -3,16 +3,16 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use engine::{Engine, Error, Family, MemoryEngine, Op, WriteBatch, contract::disk};
+use engine::{ColumnFamily, Engine, Error, MemoryEngine, Op, WriteBatch, contract::disk};
 use runtime::Rng;
 use types::{ErrorClass, KeyRange};
 
-type Model = BTreeMap<(Family, Vec<u8>), Vec<u8>>;
+type Model = BTreeMap<(ColumnFamily, Vec<u8>), Vec<u8>>;
 
 fn random_batch(rng: &mut Rng) -> WriteBatch {
     let mut batch = WriteBatch::new();
     for _ in 0..rng.range(1..6) {
-        let family = Family::ALL[rng.range(0..4) as usize];
+        let family = ColumnFamily::ALL[rng.range(0..4) as usize];
         let key = vec![rng.range(0..40) as u8];
         if rng.chance(0.7) {
             batch.put(family, key, rng.u64().to_be_bytes().to_vec());
@@ -37,7 +37,7 @@ fn apply(model: &mut Model, batch: &WriteBatch) {
 fn contents(engine: &MemoryEngine) -> Model {
     let snapshot = engine.snapshot().unwrap();
     let mut out = Model::new();
-    for family in Family::ALL {
+    for family in ColumnFamily::ALL {
         let mut iter = snapshot.iter(family, &KeyRange::all()).unwrap();
         let mut more = iter.seek_to_first().unwrap();
         while more {
@@ -52,7 +52,7 @@ fn contents(engine: &MemoryEngine) -> Model {
 /// including all synced or flushed ones. The crashes must cover keeping none, some and all of the
 /// unsynced writes.
 #[test]
-fn a_crash_keeps_a_prefix_with_everything_synced() {
+fn crash_keeps_prefix_with_all_synced_writes() {
     let mut kept = [0_u32; 3];
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
@@ -79,10 +79,11 @@ fn a_crash_keeps_a_prefix_with_everything_synced() {
                         "crash() must not modify the original engine"
                     );
                     let state = contents(&found);
-                    let place = states.iter().rposition(|known| *known == state);
-                    let place = place
-                        .unwrap_or_else(|| panic!("seed {seed}: recovered state is not a prefix of the writes"));
-                    kept[if place == states.len() - 1 { 2 } else { usize::from(0 < place) }] += 1;
+                    let index = states.iter().rposition(|known| *known == state);
+                    let index = index.unwrap_or_else(|| {
+                        panic!("seed {seed}: recovered state is not a prefix of the writes")
+                    });
+                    kept[if index == states.len() - 1 { 2 } else { usize::from(0 < index) }] += 1;
                     assert_eq!(found.unsynced(), 0, "recovered data must be durable");
                     (engine, states) = (found, vec![state]);
                 }
@@ -97,7 +98,10 @@ fn a_crash_keeps_a_prefix_with_everything_synced() {
         }
         assert_eq!(&contents(&engine), states.last().unwrap());
     }
-    assert!(kept.iter().all(|n| 200 < *n), "too few crashes kept none, some or all unsynced writes: {kept:?}");
+    assert!(
+        kept.iter().all(|n| 200 < *n),
+        "too few crashes kept none, some or all unsynced writes: {kept:?}"
+    );
 }
 
 /// The same writes and the same seed must produce the same state after a crash.
@@ -114,7 +118,7 @@ fn crashes_are_reproducible() {
 }
 
 #[test]
-fn a_failed_sync_is_final() {
+fn failed_sync_poisons_engine() {
     for kind in [io::ErrorKind::Other, io::ErrorKind::StorageFull] {
         let engine = MemoryEngine::with_journal();
         disk::write_numbered(&engine, 0).unwrap();
@@ -124,8 +128,8 @@ fn a_failed_sync_is_final() {
         let old = engine.snapshot().unwrap();
         let error = engine.sync().unwrap_err();
         assert_eq!(error.class(), ErrorClass::Fatal, "{error}");
-        disk::is_poisoned(&engine);
-        assert!(matches!(old.get(Family::Default, b"k"), Err(Error::Poisoned { .. })));
+        disk::assert_poisoned(&engine);
+        assert!(matches!(old.get(ColumnFamily::Default, b"k"), Err(Error::Poisoned { .. })));
         let counts: Vec<u32> = (0..20)
             .map(|seed| disk::count_numbered(&engine.crash(&mut Rng::new(seed))).unwrap())
             .collect();
@@ -137,23 +141,23 @@ fn a_failed_sync_is_final() {
 }
 
 #[test]
-fn a_failed_write_is_final_and_leaves_nothing() {
+fn failed_write_poisons_engine_and_is_not_applied() {
     let engine = MemoryEngine::with_journal();
     disk::write_numbered(&engine, 0).unwrap();
     engine.fail_next_write(io::ErrorKind::Other);
     assert!(matches!(disk::write_numbered(&engine, 1), Err(Error::Io { .. })));
-    disk::is_poisoned(&engine);
+    disk::assert_poisoned(&engine);
     assert!(
         (0..20).all(|seed| disk::count_numbered(&engine.crash(&mut Rng::new(seed))).unwrap() <= 1)
     );
 }
 
 #[test]
-fn a_damaged_read_is_final() {
+fn corrupt_read_poisons_engine() {
     let engine: Arc<MemoryEngine> = Arc::new(MemoryEngine::new());
     disk::write_numbered(&*engine, 0).unwrap();
     let snapshot = engine.snapshot().unwrap();
-    let mut iter = snapshot.iter(Family::Default, &KeyRange::all()).unwrap();
+    let mut iter = snapshot.iter(ColumnFamily::Default, &KeyRange::all()).unwrap();
     assert!(iter.seek_to_first().unwrap());
     engine.corrupt_next_read();
     assert!(
@@ -161,6 +165,6 @@ fn a_damaged_read_is_final() {
         "corruption must be an error, not the end of the range"
     );
     assert!(!iter.valid());
-    disk::is_poisoned(&*engine);
-    assert!(matches!(snapshot.get(Family::Default, b"k"), Err(Error::Poisoned { .. })));
+    disk::assert_poisoned(&*engine);
+    assert!(matches!(snapshot.get(ColumnFamily::Default, b"k"), Err(Error::Poisoned { .. })));
 }

@@ -53,7 +53,7 @@ fn get_members() {
 }
 
 #[test]
-fn raw_scan_of_tikv_and_of_tinykv() {
+fn raw_scan_encoding_for_tikv_and_tinykv() {
     assert_wire(
         kvrpcpb::RawScanRequest {
             context: region_1(),
@@ -91,7 +91,7 @@ fn raw_scan_of_tikv_and_of_tinykv() {
 }
 
 #[test]
-fn check_txn_status_of_tikv_and_of_tinykv() {
+fn check_txn_status_encoding_for_tikv_and_tinykv() {
     assert_wire(
         kvrpcpb::CheckTxnStatusRequest {
             context: region_1(),
@@ -142,7 +142,7 @@ fn check_txn_status_of_tikv_and_of_tinykv() {
 #[test]
 fn batch_commands() {
     use batch_commands_request::request::Cmd as Command;
-    use batch_commands_response::response::Cmd as Answer;
+    use batch_commands_response::response::Cmd as ResponseCmd;
 
     let get = kvrpcpb::RawGetRequest { context: region_1(), key: "k".into(), cf: String::new() };
     let empty = tikvpb::BatchCommandsEmptyRequest { test_id: 4, delay_time: 0 };
@@ -163,7 +163,9 @@ fn batch_commands() {
     let found = kvrpcpb::RawGetResponse { value: "v".into(), ..Default::default() };
     assert_wire(
         tikvpb::BatchCommandsResponse {
-            responses: vec![batch_commands_response::Response { cmd: Some(Answer::RawGet(found)) }],
+            responses: vec![batch_commands_response::Response {
+                cmd: Some(ResponseCmd::RawGet(found)),
+            }],
             request_ids: vec![3],
             ..Default::default()
         },
@@ -174,7 +176,7 @@ fn batch_commands() {
 /// An unknown command from a newer client decodes with `cmd: None`, so the server can still respond
 /// to its id.
 #[test]
-fn unknown_commands_keep_their_place() {
+fn unknown_command_keeps_its_position_and_id() {
     let bytes = b"\x0a\x05\xda\x0c\x02\x08\x04\x0a\x02\x6a\x00\x12\x02\x01\x02";
     let batch = tikvpb::BatchCommandsRequest::decode(&bytes[..]).expect("batch should decode");
     assert_eq!(batch.request_ids, [1, 2]);
@@ -346,7 +348,7 @@ const SERVICES: &str = "\
 ";
 
 #[test]
-fn every_method_is_served_under_its_path() {
+fn service_and_method_paths_are_stable() {
     let roots = [
         "tikv/tikvpb.proto",
         "pd/pdpb.proto",
@@ -371,7 +373,7 @@ fn every_method_is_served_under_its_path() {
 }
 
 #[test]
-fn servers_have_the_names_of_their_services() {
+fn servers_report_their_service_names() {
     fn name<S: NamedService>() -> &'static str {
         S::NAME
     }

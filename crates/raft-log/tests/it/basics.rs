@@ -15,7 +15,7 @@ fn text(log: &RaftLog, region: u64, low: u64, high: u64, max_bytes: usize) -> Ve
 }
 
 #[test]
-fn entries_are_readable_at_once_and_durable_after_the_sync() {
+fn entries_are_readable_immediately_and_durable_after_sync() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &Options::default()).unwrap();
     let mut batch = LogBatch::new();
@@ -33,7 +33,7 @@ fn entries_are_readable_at_once_and_durable_after_the_sync() {
 }
 
 #[test]
-fn all_that_waits_is_one_write_and_one_sync() {
+fn pending_batches_share_one_write_and_fsync() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &Options::default()).unwrap();
     log.append(LogBatch::new()).unwrap();
@@ -49,14 +49,14 @@ fn all_that_waits_is_one_write_and_one_sync() {
 }
 
 #[test]
-fn a_new_log_costs_nothing_to_open() {
+fn opening_empty_log_creates_no_files() {
     let fs = SimFs::new();
     drop(open(&fs, &Options::default()).unwrap());
     assert_eq!(fs.list(dir()).unwrap(), Vec::<std::path::PathBuf>::new());
 }
 
 #[test]
-fn reads_stop_at_the_limit_and_give_one_at_least() {
+fn reads_respect_size_limit_but_return_one_entry() {
     let (log, _writer) = open(&SimFs::new(), &small()).unwrap();
     let mut batch = LogBatch::new();
     batch.append(1, entries(1, 1, &["12345678", "12345678", "12345678"]));
@@ -68,7 +68,7 @@ fn reads_stop_at_the_limit_and_give_one_at_least() {
 }
 
 #[test]
-fn what_is_not_there_is_compacted_or_unavailable() {
+fn out_of_range_reads_return_compacted_or_unavailable() {
     let (log, _writer) = open(&SimFs::new(), &small()).unwrap();
     let mut batch = LogBatch::new();
     batch.append(1, entries(3, 1, &["a", "b", "c", "d"])).compact_to(1, 2);
@@ -77,8 +77,8 @@ fn what_is_not_there_is_compacted_or_unavailable() {
     assert_eq!(log.bounds(1), Some(bounds));
     assert_eq!((log.term(1, 2).unwrap(), log.term(1, 4).unwrap()), (3, 3));
     for (low, high) in [(2, 4), (0, 1), (1, 9)] {
-        let refused = log.entries(1, low, high, 0);
-        assert!(matches!(refused, Err(Error::Compacted { base_index: 2, .. })), "{refused:?}");
+        let result = log.entries(1, low, high, 0);
+        assert!(matches!(result, Err(Error::Compacted { base_index: 2, .. })), "{result:?}");
     }
     assert!(matches!(log.term(1, 1), Err(Error::Compacted { index: 1, .. })));
     assert!(matches!(log.term(1, 5), Err(Error::Unavailable { last_index: 4, .. })));
@@ -92,7 +92,7 @@ fn what_is_not_there_is_compacted_or_unavailable() {
 }
 
 #[test]
-fn an_append_replaces_the_end_of_the_log() {
+fn append_overwrites_log_suffix() {
     let (log, mut writer) = open(&SimFs::new(), &small()).unwrap();
     for (term, first, data) in
         [(1, 1, &["a", "b", "c"][..]), (2, 2, &["B"][..]), (3, 3, &["C", "D"][..])]
@@ -107,7 +107,7 @@ fn an_append_replaces_the_end_of_the_log() {
 }
 
 #[test]
-fn a_reset_empties_the_log_and_keeps_the_state() {
+fn reset_clears_entries_and_keeps_state() {
     let (log, _writer) = open(&SimFs::new(), &small()).unwrap();
     let mut batch = LogBatch::new();
     batch.append(1, entries(1, 1, &["a"])).put_state(1, Bytes::from_static(b"s")).reset(1, 50, 4);
@@ -118,7 +118,7 @@ fn a_reset_empties_the_log_and_keeps_the_state() {
 }
 
 #[test]
-fn a_removed_region_is_gone_and_may_come_again() {
+fn removed_region_can_be_recreated() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     let mut batch = LogBatch::new();
@@ -135,42 +135,46 @@ fn a_removed_region_is_gone_and_may_come_again() {
 }
 
 #[test]
-fn a_batch_that_makes_no_sense_is_refused_as_a_whole() {
+fn invalid_batch_is_rejected_atomically() {
     let (log, _writer) = open(&SimFs::new(), &small()).unwrap();
     let mut batch = LogBatch::new();
     batch.reset(1, 10, 2).append(1, entries(2, 11, &["a", "b"]));
     log.append(batch).unwrap();
-    let before = Model::of(&log).unwrap();
-    let refuse = |build: &dyn Fn(&mut LogBatch) -> &mut LogBatch| {
+    let before = Model::from_log(&log).unwrap();
+    let expect_rejection = |build: &dyn Fn(&mut LogBatch) -> &mut LogBatch| {
         let mut batch = LogBatch::new();
         batch.put_state(1, Bytes::from_static(b"x")).reset(5, 1, 1);
         build(&mut batch);
         let error = log.append(batch).unwrap_err();
-        assert_eq!(Model::of(&log).unwrap(), before, "rejected batch must not change the log");
+        assert_eq!(
+            Model::from_log(&log).unwrap(),
+            before,
+            "rejected batch must not change the log"
+        );
         error.to_string()
     };
     let gap = "region 1: cannot append entry 14, expected index 13";
-    assert_eq!(refuse(&|batch| batch.append(1, entries(2, 14, &["d"]))), gap);
-    let mut torn = entries(2, 13, &["c"]);
-    torn.extend(entries(2, 15, &["e"]));
+    assert_eq!(expect_rejection(&|batch| batch.append(1, entries(2, 14, &["d"]))), gap);
+    let mut with_gap = entries(2, 13, &["c"]);
+    with_gap.extend(entries(2, 15, &["e"]));
     let gap = "region 1: cannot append entry 15, expected index 14";
-    assert_eq!(refuse(&|batch| batch.append(1, torn.clone())), gap);
+    assert_eq!(expect_rejection(&|batch| batch.append(1, with_gap.clone())), gap);
     let gap = "region 3: cannot append entry 2, expected index 1";
-    assert_eq!(refuse(&|batch| batch.append(3, entries(1, 2, &["d"]))), gap);
+    assert_eq!(expect_rejection(&|batch| batch.append(3, entries(1, 2, &["d"]))), gap);
     let compacted = "region 1: index 10 is compacted (base index is 10)";
-    assert_eq!(refuse(&|batch| batch.append(1, entries(2, 10, &["d"]))), compacted);
+    assert_eq!(expect_rejection(&|batch| batch.append(1, entries(2, 10, &["d"]))), compacted);
     let unavailable = "region 1: index 13 is past the last index 12";
-    assert_eq!(refuse(&|batch| batch.compact_to(1, 13)), unavailable);
+    assert_eq!(expect_rejection(&|batch| batch.compact_to(1, 13)), unavailable);
     let large = "state of 65537 bytes exceeds the limit of 65536 bytes";
     let state = Bytes::from(vec![0; STATE_BYTES_MAX + 1]);
-    assert_eq!(refuse(&|batch| batch.put_state(1, state.clone())), large);
+    assert_eq!(expect_rejection(&|batch| batch.put_state(1, state.clone())), large);
     // Validation takes earlier operations in the same batch into account.
     let unavailable = "region 1: index 11 is past the last index 0";
-    assert_eq!(refuse(&|batch| batch.remove(1).compact_to(1, 11)), unavailable);
+    assert_eq!(expect_rejection(&|batch| batch.remove(1).compact_to(1, 11)), unavailable);
 }
 
 #[test]
-fn an_entry_that_no_segment_holds_gets_one_of_its_own() {
+fn oversized_entry_gets_its_own_segment() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     let large = "x".repeat(10_000);
@@ -180,16 +184,16 @@ fn an_entry_that_no_segment_holds_gets_one_of_its_own() {
         log.append(batch).unwrap();
     }
     writer.sync().unwrap();
-    let before = Model::of(&log).unwrap();
+    let before = Model::from_log(&log).unwrap();
     assert_eq!(log.statistics().segments, 3);
     while writer.maintain(1 << 20).unwrap().more {}
     let (log, _writer) = open(&fs, &small()).unwrap();
-    assert_eq!(Model::of(&log).unwrap(), before);
+    assert_eq!(Model::from_log(&log).unwrap(), before);
     assert_eq!(text(&log, 1, 3, 4, 0), ["3:c"]);
 }
 
 #[test]
-fn what_leaves_the_cache_is_read_from_the_file() {
+fn evicted_entries_are_read_from_disk() {
     let fs = SimFs::new();
     let options = Options { cache_bytes: 1, ..Options::default() };
     let (log, mut writer) = open(&fs, &options).unwrap();
@@ -206,7 +210,7 @@ fn what_leaves_the_cache_is_read_from_the_file() {
 }
 
 #[test]
-fn the_entry_that_came_first_leaves_the_cache_first() {
+fn cache_evicts_in_append_order() {
     let options = Options { cache_bytes: 3 * (128 + 10), ..Options::default() };
     let (log, mut writer) = open(&SimFs::new(), &options).unwrap();
     for index in 1..=3 {
@@ -226,7 +230,7 @@ fn the_entry_that_came_first_leaves_the_cache_first() {
 }
 
 #[test]
-fn segments_that_nobody_needs_are_freed_and_used_again() {
+fn obsolete_segments_are_recycled() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     for index in 1..=200 {
@@ -240,14 +244,17 @@ fn segments_that_nobody_needs_are_freed_and_used_again() {
     let statistics = log.statistics();
     assert!(statistics.segments <= 2, "{statistics:?}");
     assert!(10 < statistics.spares_used, "{statistics:?}");
-    assert!(statistics.zeroed_bytes <= 2048, "segments should be recycled, not preallocated: {statistics:?}");
+    assert!(
+        statistics.zeroed_bytes <= 2048,
+        "segments should be recycled, not preallocated: {statistics:?}"
+    );
     let files = fs.list(dir()).unwrap();
     assert!(files.len() as u64 == statistics.segments + statistics.spares, "{files:?}");
     assert_eq!(statistics.rewritten_bytes, 0);
 }
 
 #[test]
-fn a_file_without_a_spare_grows_ahead_of_what_is_written() {
+fn segment_without_spare_preallocates_ahead_of_writes() {
     let fs = SimFs::new();
     let options = Options { segment_bytes: 2 << 20, grow_bytes: 256 << 10, ..small() };
     let (log, mut writer) = open(&fs, &options).unwrap();
@@ -280,11 +287,15 @@ fn a_file_without_a_spare_grows_ahead_of_what_is_written() {
     let (log, mut writer) = open(&fs, &options).unwrap();
     append(&log, log.bounds(1).unwrap().last_index + 1).unwrap();
     writer.sync().unwrap();
-    assert!(len() < before + 4096 && log.statistics().zeroed_bytes == 0, "file should not grow again, but has {} bytes", len());
+    assert!(
+        len() < before + 4096 && log.statistics().zeroed_bytes == 0,
+        "file should not grow again, but has {} bytes",
+        len()
+    );
 }
 
 #[test]
-fn a_lagging_region_is_rewritten_and_so_are_idle_ones() {
+fn lagging_and_idle_regions_are_rewritten() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     let mut batch = LogBatch::new();
@@ -299,19 +310,22 @@ fn a_lagging_region_is_rewritten_and_so_are_idle_ones() {
         writer.sync().unwrap();
         while writer.maintain(512).unwrap().more {}
     }
-    let before = Model::of(&log).unwrap();
+    let before = Model::from_log(&log).unwrap();
     assert_eq!(text(&log, 1, 1, 4, usize::MAX), ["1:a", "2:b", "3:c"]);
     let statistics = log.statistics();
     assert!(0 < statistics.rewritten_bytes && statistics.disk_bytes <= 8192 + 3 * 2048);
     let first = fs.list(dir()).unwrap()[0].clone();
-    assert!(!first.ends_with("00000000000000000001.log"), "first segment should have been freed: {first:?}");
+    assert!(
+        !first.ends_with("00000000000000000001.log"),
+        "first segment should have been freed: {first:?}"
+    );
     let (log, _writer) = open(&fs, &small()).unwrap();
-    assert_eq!(Model::of(&log).unwrap(), before);
+    assert_eq!(Model::from_log(&log).unwrap(), before);
     assert_eq!(log.bounds(2), Some(Bounds { base_index: 70, base_term: 7, last_index: 70 }));
 }
 
 #[test]
-fn a_log_that_is_mostly_alive_is_not_written_again() {
+fn mostly_live_log_is_not_rewritten() {
     let (log, mut writer) = open(&SimFs::new(), &small()).unwrap();
     let data = "x".repeat(300);
     for index in 1..=40 {
@@ -334,7 +348,7 @@ fn a_log_that_is_mostly_alive_is_not_written_again() {
 }
 
 #[test]
-fn a_real_disk_is_as_good_as_a_simulated_one() {
+fn log_matches_model_on_real_file_system() {
     let dir = tempfile::tempdir().unwrap();
     let open = || {
         let fs = Arc::new(RealFs::new());
@@ -344,7 +358,7 @@ fn a_real_disk_is_as_good_as_a_simulated_one() {
     let mut spares_used = 0;
     for _ in 0..4 {
         let (log, mut writer) = open();
-        assert_eq!(Model::of(&log).unwrap(), model);
+        assert_eq!(Model::from_log(&log).unwrap(), model);
         for _ in 0..50 {
             let ops = model.random_ops(&mut rng, any_len);
             log.append(batch(&ops)).unwrap();
@@ -352,16 +366,16 @@ fn a_real_disk_is_as_good_as_a_simulated_one() {
             writer.sync().unwrap();
             while writer.maintain(1000).unwrap().more {}
         }
-        assert_eq!(Model::of(&log).unwrap(), model);
+        assert_eq!(Model::from_log(&log).unwrap(), model);
         spares_used += log.statistics().spares_used;
     }
     assert!(0 < spares_used);
 }
 
 #[test]
-fn segments_that_make_no_sense_are_refused() {
+fn invalid_segment_size_is_rejected() {
     for segment_bytes in [0, 1023, (1 << 30) + 1] {
-        let refused = open(&SimFs::new(), &Options { segment_bytes, ..Options::default() });
-        assert!(refused.unwrap_err().to_string().contains("segments of"));
+        let result = open(&SimFs::new(), &Options { segment_bytes, ..Options::default() });
+        assert!(result.unwrap_err().to_string().contains("segments of"));
     }
 }

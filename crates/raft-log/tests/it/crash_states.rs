@@ -62,14 +62,15 @@ fn files(fs: &SimFs) -> Files {
 /// Returns the path and write group ranges of the active segment, which is the last one with a
 /// write group.
 fn open_segment(files: &Files) -> (&Path, Vec<Range<usize>>) {
-    let of_segments = files.iter().rev().filter(|(path, _)| path.extension().unwrap() == "log");
-    of_segments
+    let segment_files = files.iter().rev().filter(|(path, _)| path.extension().unwrap() == "log");
+    segment_files
         .map(|(path, bytes)| (path.as_path(), groups(path, bytes)))
         .find(|(_, groups)| !groups.is_empty())
         .unwrap()
 }
 
-/// Returns the byte ranges of a segment's write groups, parsed according to docs/formats.md.
+/// Returns the byte ranges of a segment's write groups, parsed according to
+/// docs/internals/formats.md.
 fn groups(path: &Path, bytes: &[u8]) -> Vec<Range<usize>> {
     let name: u64 = path.file_stem().unwrap().to_str().unwrap().parse().unwrap();
     let mut groups = Vec::new();
@@ -114,23 +115,23 @@ impl Run {
 struct Counts {
     states: u64,
     /// States that recovered with all batches.
-    whole: u64,
+    intact: u64,
     /// States that recovered without some unsynced batches.
-    cut: u64,
+    truncated: u64,
     /// States in which recovery detected corruption.
-    refused: u64,
+    rejected_by_recovery: u64,
     /// States in which an entry read detected corruption.
-    refused_by_read: u64,
+    rejected_by_read: u64,
     /// States that recovered without the last write group, although it was durable.
     last_group_lost: u64,
 }
 
 #[test]
-fn a_group_that_is_torn_anywhere_is_there_or_not() {
-    let wanted = states(40);
+fn torn_write_group_is_recovered_atomically() {
+    let target = states(40);
     let mut counts = Counts::default();
     let mut seed = 0;
-    while counts.states < wanted {
+    while counts.states < target {
         seed += 1;
         let rng = &mut Rng::new(seed);
         let mut run = Run::new(SimFs::new());
@@ -147,15 +148,21 @@ fn a_group_that_is_torn_anywhere_is_there_or_not() {
             if rng.chance(0.5) { |rng| rng.range(200..1200) as usize } else { short };
         run.append(rng, len);
         run.writer.sync().unwrap();
-        tear(&before, &files(&run.fs), &run.history, rng, &mut counts);
+        check_torn_writes(&before, &files(&run.fs), &run.history, rng, &mut counts);
     }
     println!("torn writes in {seed} logs: {counts:?}");
-    assert!(wanted <= counts.states && 0 < counts.whole && 0 < counts.cut);
+    assert!(target <= counts.states && 0 < counts.intact && 0 < counts.truncated);
 }
 
 /// Checks recovery from partial writes of the last write group in `after`, applied on top of
 /// `before`.
-fn tear(before: &SimFs, after: &Files, history: &[Model], rng: &mut Rng, counts: &mut Counts) {
+fn check_torn_writes(
+    before: &SimFs,
+    after: &Files,
+    history: &[Model],
+    rng: &mut Rng,
+    counts: &mut Counts,
+) {
     let (path, groups) = open_segment(after);
     let group = groups.last().unwrap().clone();
     let new = &after[path][..group.end];
@@ -176,19 +183,21 @@ fn tear(before: &SimFs, after: &Files, history: &[Model], rng: &mut Rng, counts:
         file.write_all_at(&state, 0).unwrap();
         counts.states += 1;
         let (log, _writer) = open(&fs, &tiny()).unwrap();
-        let found = Model::of(&log).unwrap();
-        let [.., without, with] = history else { panic!("history should have at least two states") };
+        let found = Model::from_log(&log).unwrap();
+        let [.., without, with] = history else {
+            panic!("history should have at least two states")
+        };
         if found == *with {
-            counts.whole += 1;
+            counts.intact += 1;
         } else {
             assert_eq!(found, *without);
-            counts.cut += 1;
+            counts.truncated += 1;
         }
     };
-    for cut in group.clone() {
+    for torn_at in group.clone() {
         let mut state = old.clone();
-        state.resize(old.len().max(cut), 0);
-        state[group.start..cut].copy_from_slice(&new[group.start..cut]);
+        state.resize(old.len().max(torn_at), 0);
+        state[group.start..torn_at].copy_from_slice(&new[group.start..torn_at]);
         check(state.clone());
         if old.len() < group.end {
             // Also check the case where the file length reached the disk but the data did not.
@@ -222,11 +231,11 @@ fn used_spare(fs: &SimFs) -> Option<PathBuf> {
 }
 
 #[test]
-fn damage_to_durable_data_is_refused_or_does_no_harm() {
-    let wanted = states(55);
+fn corruption_is_detected_or_harmless() {
+    let target = states(55);
     let mut counts = Counts::default();
     let mut seed = 0;
-    while counts.states < wanted {
+    while counts.states < target {
         seed += 1;
         let rng = &mut Rng::new(seed);
         let mut run = Run::new(SimFs::new());
@@ -241,36 +250,36 @@ fn damage_to_durable_data_is_refused_or_does_no_harm() {
         run.append(rng, short);
         run.writer.sync().unwrap();
         drop((run.log, run.writer));
-        damage(&copy(&run.fs), &run.history, &mut counts);
+        check_bit_flips(&copy(&run.fs), &run.history, &mut counts);
     }
     println!("bit flips in {seed} logs: {counts:?}");
-    let Counts { whole, refused, refused_by_read, last_group_lost, .. } = counts;
-    assert!(wanted <= counts.states);
+    let Counts { intact, rejected_by_recovery, rejected_by_read, last_group_lost, .. } = counts;
+    assert!(target <= counts.states);
     // Every kind of outcome must have occurred.
-    assert!(0 < whole && 0 < refused && 0 < refused_by_read && 0 < last_group_lost);
+    assert!(0 < intact && 0 < rejected_by_recovery && 0 < rejected_by_read && 0 < last_group_lost);
 }
 
 /// Checks recovery after single bit flips. Flips every bit of the active segment's write groups,
 /// and one bit of each remaining segment byte.
-fn damage(fs: &SimFs, history: &[Model], counts: &mut Counts) {
+fn check_bit_flips(fs: &SimFs, history: &[Model], counts: &mut Counts) {
     let files = files(fs);
     let (last_path, last_groups) = open_segment(&files);
     let last_group = last_groups.last().unwrap().clone();
     for (path, bytes) in files.iter().filter(|(path, _)| path.extension().unwrap() == "log") {
         let all_bits = if path == last_path { 0..last_group.end } else { 0..0 };
-        let turned = |bit: &usize| all_bits.contains(&(bit / 8)) || bit / 8 % 8 == bit % 8;
-        for bit in (0..bytes.len() * 8).filter(turned) {
-            let damaged = copy(fs);
-            damaged.flip_bit(path, bit).unwrap();
+        let should_flip = |bit: &usize| all_bits.contains(&(bit / 8)) || bit / 8 % 8 == bit % 8;
+        for bit in (0..bytes.len() * 8).filter(should_flip) {
+            let corrupted = copy(fs);
+            corrupted.flip_bit(path, bit).unwrap();
             let in_last_group = path == last_path && last_group.contains(&(bit / 8));
             counts.states += 1;
-            judge(&damaged, path, in_last_group, history, counts, bit);
+            check_corrupted_state(&corrupted, path, in_last_group, history, counts, bit);
         }
     }
 }
 
-fn judge(
-    damaged: &SimFs,
+fn check_corrupted_state(
+    corrupted: &SimFs,
     path: &Path,
     in_last_group: bool,
     history: &[Model],
@@ -278,28 +287,31 @@ fn judge(
     bit: usize,
 ) {
     let [.., without, with] = history else { panic!("history should have at least two states") };
-    let refused = |error: &Error| match error {
-        Error::Failed(engine::Error::Corrupt { path: blamed, detail }) => {
-            assert!(blamed == path && detail.starts_with("at offset "), "bit {bit}: {error}");
+    let assert_corruption = |error: &Error| match error {
+        Error::Failed(engine::Error::Corrupt { path: reported_path, detail }) => {
+            assert!(
+                reported_path == path && detail.starts_with("at offset "),
+                "bit {bit}: {error}"
+            );
         }
         error => panic!("unexpected error after flipping bit {bit} of {}: {error}", path.display()),
     };
-    let log = match open(damaged, &tiny()) {
+    let log = match open(corrupted, &tiny()) {
         Ok((log, _writer)) => log,
         Err(error) => {
-            refused(&error);
-            assert_eq!(damaged.operations(), 0, "failed recovery must not modify any file");
-            counts.refused += 1;
+            assert_corruption(&error);
+            assert_eq!(corrupted.operations(), 0, "failed recovery must not modify any file");
+            counts.rejected_by_recovery += 1;
             return;
         }
     };
-    match Model::of(&log) {
-        Ok(found) if found == *with => counts.whole += 1,
+    match Model::from_log(&log) {
+        Ok(found) if found == *with => counts.intact += 1,
         Ok(found) if found == *without && in_last_group => counts.last_group_lost += 1,
         Ok(found) => panic!("flipped bit {bit} of {} was not detected: {found:?}", path.display()),
         Err(error) => {
-            refused(&error);
-            counts.refused_by_read += 1;
+            assert_corruption(&error);
+            counts.rejected_by_read += 1;
         }
     }
 }
@@ -361,11 +373,11 @@ impl Script {
 }
 
 #[test]
-fn the_power_may_go_at_every_operation() {
-    let wanted = states(5);
+fn log_survives_power_loss_at_every_operation() {
+    let target = states(5);
     let mut counts = Counts::default();
     let (mut seed, mut rewritten_bytes) = (0, 0);
-    while counts.states < wanted {
+    while counts.states < target {
         seed += 1;
         let rng = &mut Rng::new(seed);
         let script = Script::random(rng);
@@ -384,7 +396,7 @@ fn the_power_may_go_at_every_operation() {
         rewritten_bytes += rewritten_by(&script);
     }
     println!("power loss in {seed} logs, {rewritten_bytes} bytes rewritten: {counts:?}");
-    assert!(wanted <= counts.states && 0 < rewritten_bytes);
+    assert!(target <= counts.states && 0 < rewritten_bytes);
 }
 
 fn rewritten_by(script: &Script) -> u64 {
@@ -414,12 +426,15 @@ fn restart(crashed: &SimFs, allowed: &[Model], rng: &mut Rng, counts: &mut Count
         fs.cut_power_after(operations);
         if let Ok((log, _writer)) = open(&fs, &tiny()) {
             fs.cut_power_after(u64::MAX);
-            survived = Some(Model::of(&log).unwrap());
+            survived = Some(Model::from_log(&log).unwrap());
         }
         counts.states += 1;
         let (log, _writer) = open(&fs.crash(rng), &tiny()).unwrap();
-        let found = Model::of(&log).unwrap();
-        assert!(allowed.contains(&found), "recovered contents are not an allowed prefix: {found:?}");
+        let found = Model::from_log(&log).unwrap();
+        assert!(
+            allowed.contains(&found),
+            "recovered contents are not an allowed prefix: {found:?}"
+        );
         if let Some(survived) = &survived {
             assert_eq!(*survived, found);
             break;
@@ -427,9 +442,9 @@ fn restart(crashed: &SimFs, allowed: &[Model], rng: &mut Rng, counts: &mut Count
     }
     let mut model = survived.unwrap();
     if allowed.last() == Some(&model) {
-        counts.whole += 1;
+        counts.intact += 1;
     } else {
-        counts.cut += 1;
+        counts.truncated += 1;
     }
     let fs = copy(crashed);
     {
@@ -443,5 +458,5 @@ fn restart(crashed: &SimFs, allowed: &[Model], rng: &mut Rng, counts: &mut Count
         }
     }
     let (log, _writer) = open(&fs.crash(rng), &tiny()).unwrap();
-    assert_eq!(Model::of(&log).unwrap(), model);
+    assert_eq!(Model::from_log(&log).unwrap(), model);
 }

@@ -37,7 +37,7 @@ fn is_poisoned<T>(result: Result<T, Error>) -> bool {
 }
 
 #[test]
-fn nothing_is_durable_after_a_failed_sync_and_everything_is_refused() {
+fn failed_fsync_poisons_the_log() {
     for failing in 0..3 {
         let fs = SimFs::new();
         let (log, mut writer) = open(&fs, &small()).unwrap();
@@ -73,14 +73,14 @@ fn nothing_is_durable_after_a_failed_sync_and_everything_is_refused() {
             let (log, _writer) = open(&fs, &small()).unwrap();
             let last = log.bounds(1).unwrap().last_index;
             assert!(last == index || last == index - 1, "unexpected last index {last}");
-            let again = open(&fs.crash(&mut Rng::new(seed)), &small()).unwrap().0;
-            assert_eq!(again.bounds(1).unwrap().last_index, last);
+            let reopened = open(&fs.crash(&mut Rng::new(seed)), &small()).unwrap().0;
+            assert_eq!(reopened.bounds(1).unwrap().last_index, last);
         }
     }
 }
 
 #[test]
-fn a_start_after_a_failed_sync_makes_certain_what_it_finds() {
+fn recovery_after_failed_fsync_makes_recovered_data_durable() {
     // Fail each fsync in turn: that of a write group, of the directory for a new segment, and of
     // that segment's first groups.
     for failing in 0..4 {
@@ -120,7 +120,7 @@ fn append_long(log: &RaftLog, index: u64) -> Result<Ticket, Error> {
 }
 
 #[test]
-fn a_torn_end_is_overwritten() {
+fn recovery_zeroes_torn_write() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     append_long(&log, 1).unwrap();
@@ -141,7 +141,7 @@ fn a_torn_end_is_overwritten() {
 }
 
 #[test]
-fn a_failure_of_housekeeping_stops_the_log_too() {
+fn maintenance_failure_poisons_the_log() {
     let fs = SimFs::new();
     let (log, mut writer) = filled(&fs);
     let mut batch = LogBatch::new();
@@ -154,7 +154,7 @@ fn a_failure_of_housekeeping_stops_the_log_too() {
 }
 
 #[test]
-fn a_full_disk_only_means_that_no_segment_is_prepared() {
+fn full_disk_skips_spare_preallocation() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     // The first segment has no spare, so it grows with each write group.
@@ -181,7 +181,7 @@ fn a_full_disk_only_means_that_no_segment_is_prepared() {
 }
 
 #[test]
-fn a_full_disk_may_cost_a_footer() {
+fn full_disk_skips_footer_without_data_loss() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     let mut index = 0;
@@ -198,14 +198,14 @@ fn a_full_disk_may_cost_a_footer() {
     index += 1;
     append(&log, index).unwrap();
     writer.sync().unwrap();
-    let before = Model::of(&log).unwrap();
+    let before = Model::from_log(&log).unwrap();
     drop((log, writer));
     let (log, _writer) = open(&fs, &small()).unwrap();
-    assert_eq!(Model::of(&log).unwrap(), before);
+    assert_eq!(Model::from_log(&log).unwrap(), before);
 }
 
 #[test]
-fn a_disk_that_fills_up_under_a_group_stops_the_log_and_loses_nothing() {
+fn full_disk_during_write_poisons_log_and_keeps_durable_data() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     append(&log, 1).unwrap();
@@ -220,7 +220,7 @@ fn a_disk_that_fills_up_under_a_group_stops_the_log_and_loses_nothing() {
 }
 
 #[test]
-fn a_missing_segment_is_noticed() {
+fn missing_segment_is_detected() {
     let fs = SimFs::new();
     drop(filled(&fs));
     let segments = segments(&fs);
@@ -228,7 +228,7 @@ fn a_missing_segment_is_noticed() {
     for missing in &segments {
         let fs = fs.crash(&mut Rng::new(0));
         fs.remove(missing).unwrap();
-        let refused = open(&fs, &small()).unwrap_err().to_string();
+        let error = open(&fs, &small()).unwrap_err().to_string();
         let position = segments.iter().position(|path| path == missing).unwrap();
         let expected = match position.checked_sub(1) {
             None => format!("/raft is damaged: raft log write groups 1 to {} are missing", {
@@ -237,12 +237,12 @@ fn a_missing_segment_is_noticed() {
             }),
             Some(before) => format!("{} is damaged: at offset ", segments[before].display()),
         };
-        assert!(refused.starts_with(&expected), "{refused}");
+        assert!(error.starts_with(&expected), "{error}");
     }
 }
 
 #[test]
-fn the_first_segment_is_missed_also_if_nothing_else_tells() {
+fn missing_first_segment_is_detected_without_replay_errors() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     // Region 5 appears only in the first segment, and region 1 ends up removed. Replaying the other
@@ -260,15 +260,15 @@ fn the_first_segment_is_missed_also_if_nothing_else_tells() {
     let segments = segments(&fs);
     assert!(1 < segments.len());
     fs.remove(&segments[0]).unwrap();
-    let refused = open(&fs, &small()).unwrap_err().to_string();
-    assert!(refused.contains("are missing"), "{refused}");
+    let error = open(&fs, &small()).unwrap_err().to_string();
+    assert!(error.contains("are missing"), "{error}");
 }
 
 #[test]
-fn a_footer_that_is_gone_is_not_needed() {
+fn recovery_succeeds_without_footers() {
     let fs = SimFs::new();
     let (log, writer) = filled(&fs);
-    let before = Model::of(&log).unwrap();
+    let before = Model::from_log(&log).unwrap();
     drop((log, writer));
     for path in segments(&fs) {
         let file = fs.open(&path).unwrap();
@@ -276,11 +276,11 @@ fn a_footer_that_is_gone_is_not_needed() {
         file.write_all_at(&[0; 48], len - 48).unwrap();
     }
     let (log, _writer) = open(&fs, &small()).unwrap();
-    assert_eq!(Model::of(&log).unwrap(), before);
+    assert_eq!(Model::from_log(&log).unwrap(), before);
 }
 
 #[test]
-fn a_newer_version_is_refused_as_such() {
+fn newer_format_version_is_rejected() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     append(&log, 1).unwrap();
@@ -292,15 +292,15 @@ fn a_newer_version_is_refused_as_such() {
     let crc = crc32c::crc32c(&frame[..44]);
     frame[44..48].copy_from_slice(&crc.to_be_bytes());
     fs.open(path).unwrap().write_all_at(&frame, 0).unwrap();
-    let refused = open(&fs, &small()).unwrap_err();
+    let error = open(&fs, &small()).unwrap_err();
     assert!(
-        matches!(refused, Error::Failed(engine::Error::NewerFormat { found: 2, known: 1, .. })),
-        "{refused}"
+        matches!(error, Error::Failed(engine::Error::NewerFormat { found: 2, known: 1, .. })),
+        "{error}"
     );
 }
 
 #[test]
-fn damage_that_a_read_finds_names_the_entry_and_stops_the_log() {
+fn corrupt_entry_read_reports_entry_and_poisons_log() {
     let fs = SimFs::new();
     drop(filled(&fs));
     let path = segments(&fs)[0].clone();
@@ -309,10 +309,10 @@ fn damage_that_a_read_finds_names_the_entry_and_stops_the_log() {
     let at = bytes.windows(data.len()).position(|window| window == data).unwrap();
     fs.flip_bit(&path, at * 8 + 3).unwrap();
     let (log, _writer) = open(&fs, &small()).unwrap();
-    let damaged = log.entries(1, 1, 2, 0).unwrap_err().to_string();
+    let message = log.entries(1, 1, 2, 0).unwrap_err().to_string();
     let offset = at - 1;
     assert_eq!(
-        damaged,
+        message,
         format!(
             "{} is damaged: at offset {offset}: checksum mismatch for entry 1 of region 1",
             path.display()
@@ -322,7 +322,7 @@ fn damage_that_a_read_finds_names_the_entry_and_stops_the_log() {
 }
 
 #[test]
-fn files_of_others_are_left_alone() {
+fn foreign_files_are_ignored() {
     let fs = SimFs::new();
     drop(filled(&fs));
     let note = dir().join("note.txt");
@@ -334,15 +334,15 @@ fn files_of_others_are_left_alone() {
 }
 
 #[test]
-fn other_settings_take_an_existing_log() {
+fn log_reopens_with_different_segment_size() {
     let fs = SimFs::new();
     let (log, writer) = filled(&fs);
-    let before = Model::of(&log).unwrap();
+    let before = Model::from_log(&log).unwrap();
     drop((log, writer));
     for segment_bytes in [1024, 100_000, 2048] {
         let options = Options { segment_bytes, ..small() };
         let (log, mut writer) = open(&fs, &options).unwrap();
-        assert_eq!(Model::of(&log).unwrap(), before);
+        assert_eq!(Model::from_log(&log).unwrap(), before);
         for id in 2..20 {
             let mut batch = LogBatch::new();
             batch.append(id, entries(1, 1, &["abc"])).remove(id);
@@ -352,5 +352,5 @@ fn other_settings_take_an_existing_log() {
         }
     }
     let (log, _writer) = open(&fs, &small()).unwrap();
-    assert_eq!(Model::of(&log).unwrap(), before);
+    assert_eq!(Model::from_log(&log).unwrap(), before);
 }

@@ -1,5 +1,5 @@
-//! Pins the on-disk format field by field, as specified in docs/formats.md. Any change to these
-//! bytes requires a new format version.
+//! Pins the on-disk format field by field, as specified in docs/internals/formats.md. Any change to
+//! these bytes requires a new format version.
 
 use raft_log::{LogBatch, LogEntry, Options};
 use runtime::{Fs, sim::SimFs};
@@ -81,7 +81,7 @@ const GROUP: Golden = &[
 ];
 
 #[test]
-fn a_group_has_its_golden_bytes() {
+fn write_group_encoding_is_stable() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &options()).unwrap();
     let mut batch = LogBatch::new();
@@ -145,7 +145,7 @@ const REWRITTEN: Golden = &[
 ];
 
 #[test]
-fn a_footer_and_what_is_rewritten_have_their_golden_bytes() {
+fn footer_and_rewrite_encodings_are_stable() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &options()).unwrap();
     let entry = |len| LogEntry { term: 1, index: 1, kind: 0, data: Bytes::from(vec![b'x'; len]) };

@@ -120,7 +120,7 @@ impl Model {
     }
 
     /// Builds a model by reading the entire contents of `log`.
-    pub(crate) fn of(log: &RaftLog) -> Result<Model, Error> {
+    pub(crate) fn from_log(log: &RaftLog) -> Result<Model, Error> {
         let mut regions = BTreeMap::new();
         for id in log.regions() {
             let Bounds { base_index, base_term, last_index } = log.bounds(id).unwrap();
@@ -152,9 +152,9 @@ impl Model {
 
     fn random_op(&self, rng: &mut Rng, len: fn(&mut Rng) -> usize) -> Op {
         let region = rng.range(1..5);
-        let known = self.regions.get(&region).cloned().unwrap_or_default();
-        let last = known.last_index();
-        let last_term = known.entries.last().map_or(known.base.1, |entry| entry.term);
+        let current = self.regions.get(&region).cloned().unwrap_or_default();
+        let last = current.last_index();
+        let last_term = current.entries.last().map_or(current.base.1, |entry| entry.term);
         match rng.range(0..20) {
             0 => Op::Remove { region },
             1 => Op::Reset { region, index: last + rng.range(0..5), term: last_term + 1 },
@@ -166,8 +166,9 @@ impl Model {
             }
             kind => {
                 // Sometimes overwrite the end of the log, as a new leader would.
-                let overwrites = kind == 8 && known.base.0 < last;
-                let first = if overwrites { rng.range(known.base.0 + 1..=last) } else { last + 1 };
+                let overwrites = kind == 8 && current.base.0 < last;
+                let first =
+                    if overwrites { rng.range(current.base.0 + 1..=last) } else { last + 1 };
                 let mut term = last_term + u64::from(overwrites);
                 let entries = (first..first + rng.range(1..4))
                     .map(|index| {

@@ -41,7 +41,7 @@ struct History {
 }
 
 impl History {
-    fn now(&self) -> Model {
+    fn current(&self) -> Model {
         let mut model = self.durable.clone();
         for ops in &self.appended {
             model.apply(ops);
@@ -50,7 +50,7 @@ impl History {
     }
 
     /// Marks the first `count` appended batches as durable.
-    fn settle(&mut self, count: usize) {
+    fn mark_durable(&mut self, count: usize) {
         for ops in self.appended.drain(..count) {
             self.durable.apply(&ops);
         }
@@ -58,7 +58,7 @@ impl History {
 
     /// Accepts `found` as the recovered contents. Panics unless it equals the durable contents plus
     /// a prefix of the appended batches.
-    fn survive(&mut self, found: &Model) {
+    fn check_recovered(&mut self, found: &Model) {
         let mut model = self.durable.clone();
         let mut survivors = 0;
         while model != *found {
@@ -68,7 +68,7 @@ impl History {
             model.apply(ops);
             survivors += 1;
         }
-        self.settle(survivors);
+        self.mark_durable(survivors);
         self.appended.clear();
     }
 }
@@ -77,11 +77,11 @@ fn run(events: &[Event]) {
     let mut fs = SimFs::new();
     let (mut log, mut writer) = open(&fs, &small()).unwrap();
     let mut history = History { durable: Model::default(), appended: Vec::new() };
-    let mut settled = 0;
+    let mut durable_count = 0;
     for event in events {
         match *event {
             Event::Append { seed } => {
-                let ops = history.now().random_ops(&mut Rng::new(seed), any_len);
+                let ops = history.current().random_ops(&mut Rng::new(seed), any_len);
                 log.append(batch(&ops)).unwrap();
                 history.appended.push(ops);
             }
@@ -97,17 +97,17 @@ fn run(events: &[Event]) {
                     fs = fs.crash(&mut Rng::new(seed));
                 }
                 (log, writer) = open(&fs, &small()).unwrap();
-                history.survive(&Model::of(&log).unwrap());
-                settled = 0;
+                history.check_recovered(&Model::from_log(&log).unwrap());
+                durable_count = 0;
                 // Everything that recovery found must survive another crash.
                 let (after, _writer) = open(&fs.crash(&mut Rng::new(1)), &small()).unwrap();
-                assert_eq!(Model::of(&after).unwrap(), history.durable);
+                assert_eq!(Model::from_log(&after).unwrap(), history.durable);
             }
         }
         let durable = log.durable().0;
-        history.settle((durable - settled) as usize);
-        settled = durable;
-        assert_eq!(Model::of(&log).unwrap(), history.now());
+        history.mark_durable((durable - durable_count) as usize);
+        durable_count = durable;
+        assert_eq!(Model::from_log(&log).unwrap(), history.current());
     }
     // Maintenance must terminate and must not change the log's contents.
     writer.sync().unwrap();
@@ -116,7 +116,7 @@ fn run(events: &[Event]) {
         steps += 1;
         assert!(steps < 1000, "maintenance did not terminate: {:?}", log.statistics());
     }
-    assert_eq!(Model::of(&log).unwrap(), history.now());
+    assert_eq!(Model::from_log(&log).unwrap(), history.current());
 }
 
 /// Returns a config with a fixed seed, unless `PROPTEST_RNG_SEED` overrides it.

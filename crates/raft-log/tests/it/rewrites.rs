@@ -18,7 +18,7 @@ use crate::model::{Model, Op, batch, dir, entries, open, small};
 
 /// The I/O operation at which a hook runs.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Moment {
+enum IoPoint {
     Read,
     Sync,
 }
@@ -27,22 +27,22 @@ type Hook = Box<dyn FnOnce() + Send>;
 
 /// A one-shot hook that runs at the next matching I/O operation.
 #[derive(Clone, Default)]
-struct Trap(Arc<Mutex<Option<(Moment, Hook)>>>);
+struct HookSlot(Arc<Mutex<Option<(IoPoint, Hook)>>>);
 
-impl Trap {
-    fn set(&self, moment: Moment, hook: Hook) {
-        *self.0.lock().unwrap() = Some((moment, hook));
+impl HookSlot {
+    fn set(&self, point: IoPoint, hook: Hook) {
+        *self.0.lock().unwrap() = Some((point, hook));
     }
 
-    fn spring(&self, now: Moment) {
-        let hook = self.0.lock().unwrap().take_if(|(moment, _)| *moment == now);
+    fn fire(&self, now: IoPoint) {
+        let hook = self.0.lock().unwrap().take_if(|(point, _)| *point == now);
         if let Some((_, hook)) = hook {
             hook();
         }
     }
 }
 
-impl fmt::Debug for Trap {
+impl fmt::Debug for HookSlot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("HookSlot")
     }
@@ -50,19 +50,19 @@ impl fmt::Debug for Trap {
 
 /// A file system wrapper that runs a hook during I/O.
 #[derive(Clone, Debug)]
-struct TrappedFs {
+struct HookedFs {
     inner: SimFs,
-    trap: Trap,
+    hook_slot: HookSlot,
 }
 
-impl Fs for TrappedFs {
+impl Fs for HookedFs {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         self.inner.create_dir_all(dir)
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let inner = self.inner.open(path)?;
-        Ok(Arc::new(TrappedFile { inner, trap: self.trap.clone() }))
+        Ok(Arc::new(HookedFile { inner, hook_slot: self.hook_slot.clone() }))
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -91,19 +91,19 @@ impl Fs for TrappedFs {
 }
 
 #[derive(Debug)]
-struct TrappedFile {
+struct HookedFile {
     inner: Arc<dyn File>,
-    trap: Trap,
+    hook_slot: HookSlot,
 }
 
-impl File for TrappedFile {
+impl File for HookedFile {
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
     }
 
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.inner.read_exact_at(bytes, offset)?;
-        self.trap.spring(Moment::Read);
+        self.hook_slot.fire(IoPoint::Read);
         Ok(())
     }
 
@@ -116,7 +116,7 @@ impl File for TrappedFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.trap.spring(Moment::Sync);
+        self.hook_slot.fire(IoPoint::Sync);
         self.inner.sync()
     }
 }
@@ -140,20 +140,21 @@ fn changes() -> Vec<Vec<Op>> {
 }
 
 #[test]
-fn what_changes_while_it_is_written_again_stays_changed() {
-    for moment in [Moment::Read, Moment::Sync] {
+fn changes_during_rewrite_are_preserved() {
+    for point in [IoPoint::Read, IoPoint::Sync] {
         for ops in changes() {
-            rewrite(moment, &ops);
+            rewrite(point, &ops);
         }
     }
 }
 
 /// Fills a log until region 1 gets rewritten, and appends `ops` at the given point of the rewrite.
-fn rewrite(moment: Moment, ops: &[Op]) {
+fn rewrite(point: IoPoint, ops: &[Op]) {
     let fs = SimFs::new();
-    let trap = Trap::default();
-    let trapped: Arc<dyn Fs> = Arc::new(TrappedFs { inner: fs.clone(), trap: trap.clone() });
-    let (log, mut writer) = RaftLog::open(trapped, dir(), &small()).unwrap();
+    let hook_slot = HookSlot::default();
+    let hooked: Arc<dyn Fs> =
+        Arc::new(HookedFs { inner: fs.clone(), hook_slot: hook_slot.clone() });
+    let (log, mut writer) = RaftLog::open(hooked, dir(), &small()).unwrap();
     let mut first = LogBatch::new();
     first.append(1, entries(1, 1, &["1", "22", "333", "4444", "55555", "666666"]));
     first.put_state(1, Bytes::from_static(b"first"));
@@ -167,25 +168,25 @@ fn rewrite(moment: Moment, ops: &[Op]) {
         log.append(batch).unwrap();
         writer.sync().unwrap();
     }
-    let mut model = Model::of(&log).unwrap();
+    let mut model = Model::from_log(&log).unwrap();
     let done = Arc::new(AtomicBool::new(false));
     while !done.load(Ordering::Relaxed) {
         let (log, ops, done) = (log.clone(), ops.to_vec(), done.clone());
         let hook = move || {
             // Skip the fsyncs of footers and spares that precede the rewrite.
-            if moment == Moment::Read || 0 < log.statistics().rewritten_bytes {
+            if point == IoPoint::Read || 0 < log.statistics().rewritten_bytes {
                 log.append(batch(&ops)).unwrap();
                 done.store(true, Ordering::Relaxed);
             }
         };
-        trap.set(moment, Box::new(hook));
+        hook_slot.set(point, Box::new(hook));
         assert!(writer.maintain(10_000).unwrap().more);
     }
     model.apply(ops);
-    assert_eq!(Model::of(&log).unwrap(), model, "{moment:?}, {ops:?}");
+    assert_eq!(Model::from_log(&log).unwrap(), model, "{point:?}, {ops:?}");
     writer.sync().unwrap();
     while writer.maintain(10_000).unwrap().more {}
-    assert_eq!(Model::of(&log).unwrap(), model, "{moment:?}, {ops:?}");
+    assert_eq!(Model::from_log(&log).unwrap(), model, "{point:?}, {ops:?}");
     let (log, _writer) = open(&fs, &small()).unwrap();
-    assert_eq!(Model::of(&log).unwrap(), model, "{moment:?}, {ops:?}");
+    assert_eq!(Model::from_log(&log).unwrap(), model, "{point:?}, {ops:?}");
 }

@@ -44,7 +44,7 @@ fn read_at_random(log: &RaftLog, done: &AtomicBool, seed: u64) -> u64 {
 }
 
 #[test]
-fn readers_get_what_was_appended_however_segments_come_and_go() {
+fn reads_are_correct_while_segments_are_recycled() {
     let fs = SimFs::new();
     // Disable the cache so that reads go to the segment files.
     let options = Options { cache_bytes: 0, ..small() };
@@ -79,7 +79,7 @@ fn readers_get_what_was_appended_however_segments_come_and_go() {
 }
 
 #[test]
-fn what_changes_while_it_is_written_again_stays_changed() {
+fn concurrent_appends_during_rewrites_are_preserved() {
     let fs = SimFs::new();
     let options = Options { cache_bytes: 0, ..small() };
     let (log, mut writer) = open(&fs, &options).unwrap();
@@ -114,14 +114,14 @@ fn what_changes_while_it_is_written_again_stays_changed() {
     let model = appender.join().unwrap();
     writer.sync().unwrap();
     while writer.maintain(1000).unwrap().more {}
-    assert_eq!(Model::of(&log).unwrap(), model);
+    assert_eq!(Model::from_log(&log).unwrap(), model);
     assert!(0 < log.statistics().rewritten_bytes);
     let (log, _writer) = open(&fs, &options).unwrap();
-    assert_eq!(Model::of(&log).unwrap(), model);
+    assert_eq!(Model::from_log(&log).unwrap(), model);
 }
 
 #[test]
-fn appends_of_many_threads_are_all_there_in_the_order_of_their_tickets() {
+fn concurrent_appends_get_sequential_tickets_and_persist() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
     let appenders: Vec<_> = (1..=4)
@@ -148,8 +148,8 @@ fn appends_of_many_threads_are_all_there_in_the_order_of_their_tickets() {
     let last = appenders.into_iter().map(|appender| appender.join().unwrap()).max();
     assert_eq!(Some(writer.sync().unwrap()), last.flatten());
     assert_eq!(writer.sync().unwrap().0, 4 * 200);
-    let before = Model::of(&log).unwrap();
+    let before = Model::from_log(&log).unwrap();
     let (log, _writer) = open(&fs.crash(&mut Rng::new(1)), &small()).unwrap();
-    assert_eq!(Model::of(&log).unwrap(), before);
+    assert_eq!(Model::from_log(&log).unwrap(), before);
     assert_eq!(log.bounds(4).unwrap().last_index, 200);
 }

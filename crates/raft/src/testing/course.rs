@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::{
     ConfChange, ConfState, Config, Entry, Error, HardState, MemStorage, Message, MessageBody, Node,
     ProposeError, Ready, Rng, RoleKind, Snapshot, Storage, TransferError,
-    invariants::Audit,
+    invariants::InvariantState,
     progress::ProgressState,
     role::{Leader, Role},
 };
@@ -88,7 +88,8 @@ impl CourseNode {
         let hard_state = storage.hard_state();
         storage.set_hard_state(HardState { term: hard_state.term.max(log_term), ..hard_state });
         let config = config(id, election_ticks, heartbeat_ticks);
-        let node = Node::new(config, storage, SeededRng::new(id)).expect("test storage and config should be valid");
+        let node = Node::new(config, storage, SeededRng::new(id))
+            .expect("test storage and config should be valid");
         CourseNode { node, messages: Vec::new(), persisted: Vec::new(), committed: Vec::new() }
     }
 
@@ -119,7 +120,9 @@ impl CourseNode {
     fn write(&mut self, ready: Ready) {
         let storage = self.node.storage_mut();
         if let Some(snapshot) = ready.snapshot {
-            storage.apply_snapshot(snapshot).expect("snapshot in a Ready should be newer than the stored one");
+            storage
+                .apply_snapshot(snapshot)
+                .expect("snapshot in a Ready should be newer than the stored one");
         }
         if let Some(hard_state) = ready.hard_state {
             storage.set_hard_state(hard_state);
@@ -213,7 +216,7 @@ impl CourseNode {
     /// Becomes a follower of `leader` in `term`.
     pub fn become_follower(&mut self, term: u64, leader: u64) {
         self.node.become_follower(term, leader);
-        self.forget_audit();
+        self.reset_invariant_state();
     }
 
     /// Becomes a candidate in the next term, without sending vote requests.
@@ -222,26 +225,26 @@ impl CourseNode {
             self.node.become_follower(self.node.term, 0);
         }
         self.node.become_candidate();
-        self.forget_audit();
+        self.reset_invariant_state();
     }
 
     /// Makes this candidate the leader without counting votes.
     pub fn become_leader(&mut self) {
         self.node.become_leader();
-        self.forget_audit();
+        self.reset_invariant_state();
         self.pump();
     }
 
     /// Sets the term.
     pub fn set_term(&mut self, term: u64) {
         self.node.term = term;
-        self.forget_audit();
+        self.reset_invariant_state();
     }
 
     /// Sets the vote.
     pub fn set_vote(&mut self, vote: u64) {
         self.node.vote = vote;
-        self.forget_audit();
+        self.reset_invariant_state();
     }
 
     /// Sets the commit index.
@@ -254,7 +257,7 @@ impl CourseNode {
         if let Some(progress) = self.node.role.leader_mut().and_then(|leader| leader.get_mut(id)) {
             progress.matched = 0;
             progress.next = next;
-            progress.state = ProgressState::Probe { is_waiting: false };
+            progress.state = ProgressState::Probe { is_paused: false };
         }
     }
 
@@ -268,7 +271,7 @@ impl CourseNode {
     pub fn handle_snapshot(&mut self, snapshot: Snapshot) {
         // A real snapshot message would carry at least the snapshot's term.
         self.node.term = self.node.term.max(snapshot.meta.term);
-        self.forget_audit();
+        self.reset_invariant_state();
         self.node.restore(snapshot).expect("in-memory storage should not fail");
         self.pump();
     }
@@ -300,7 +303,11 @@ impl CourseNode {
     pub fn log(&self) -> Vec<Entry> {
         let (first, last) = (self.node.log.first_index(), self.node.log.last_index());
         match first <= last {
-            true => self.node.log.entries(first, last + 1, usize::MAX).expect("log entries should be readable"),
+            true => self
+                .node
+                .log
+                .entries(first, last + 1, usize::MAX)
+                .expect("log entries should be readable"),
             false => Vec::new(),
         }
     }
@@ -313,8 +320,8 @@ impl CourseNode {
 
     /// Resets the invariant checker's previous state, because a direct field change is not a valid
     /// transition.
-    fn forget_audit(&mut self) {
-        self.node.audit = Audit::default();
+    fn reset_invariant_state(&mut self) {
+        self.node.invariant_state = InvariantState::default();
     }
 }
 

@@ -7,7 +7,7 @@
 //! crash. Applied state always survives a crash.
 
 pub mod course;
-pub mod draw;
+pub mod render;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -42,7 +42,7 @@ pub struct Machine {
     /// Whether fsyncs are stalled.
     pub is_stalled: bool,
     /// Whether applying entries is paused.
-    pub is_slow: bool,
+    pub is_apply_paused: bool,
     /// The index of the last applied entry.
     pub applied: u64,
     /// The term of the last applied entry.
@@ -74,7 +74,7 @@ pub enum Event {
     /// A message was dropped.
     Lost(Message),
     /// The given node rejected a message.
-    Refused(u64, Error),
+    Rejected(u64, Error),
     /// The given node applied an entry.
     Applied(u64, Entry),
     /// The given node restored its state machine from a snapshot.
@@ -82,7 +82,7 @@ pub enum Event {
     /// The given node served a read after applying its read index.
     Read(u64, ReadState),
     /// A read failed. Contains the node id and the read context.
-    ReadRefused(u64, u64),
+    ReadRejected(u64, u64),
     /// A node's role or leader changed. Contains the node id, its term and its new state.
     Role(u64, u64, RoleState),
 }
@@ -132,7 +132,7 @@ impl Group {
             node: None,
             disk,
             is_stalled: false,
-            is_slow: false,
+            is_apply_paused: false,
             applied: 0,
             applied_term: 0,
             conf,
@@ -211,7 +211,7 @@ impl Group {
             messages: ready.messages_after_persist.clone(),
         });
         self.network.extend(ready.messages.iter().cloned());
-        self.events.extend(ready.reads_refused.iter().map(|&read| Event::ReadRefused(id, read)));
+        self.events.extend(ready.reads_rejected.iter().map(|&read| Event::ReadRejected(id, read)));
         if let Some(role) = ready.role {
             self.events.push(Event::Role(id, node.term(), role));
         }
@@ -244,7 +244,7 @@ impl Group {
 
     /// Crashes node `id` with torn writes: pending entries reach the disk, but their hard states do
     /// not.
-    pub fn tear(&mut self, id: u64) {
+    pub fn crash_with_torn_writes(&mut self, id: u64) {
         let machine = self.machine(id);
         for pending in std::mem::take(&mut machine.writes) {
             write(&mut machine.disk, None, &pending.entries, None);
@@ -269,7 +269,8 @@ impl Group {
                     machine.state.push(String::from_utf8_lossy(&entry.data).into_owned());
                 }
                 EntryKind::ConfChange => {
-                    let change = ConfChange::decode(&entry.data).expect("conf change entry should decode");
+                    let change =
+                        ConfChange::decode(&entry.data).expect("conf change entry should decode");
                     machine.conf = node.apply_conf_change(&change);
                 }
             }
@@ -277,27 +278,27 @@ impl Group {
             self.events.push(Event::Applied(id, entry));
         }
         let applied = machine.applied;
-        let (answered, waiting) =
+        let (served, waiting) =
             std::mem::take(&mut machine.reads).into_iter().partition(|read| read.index <= applied);
         machine.reads = waiting;
-        let answered: Vec<ReadState> = answered;
-        self.events.extend(answered.into_iter().map(|read| Event::Read(id, read)));
+        let served: Vec<ReadState> = served;
+        self.events.extend(served.into_iter().map(|read| Event::Read(id, read)));
     }
 
     /// Processes all Readies of node `id`. Skips the fsync if the machine's disk is stalled, and
     /// skips applying if that is paused. Returns whether there was any Ready.
     pub fn process(&mut self, id: u64) -> bool {
-        let mut has_done = false;
+        let mut made_progress = false;
         while self.take_ready(id).is_some() {
-            has_done = true;
+            made_progress = true;
             if !self.machine(id).is_stalled {
                 while self.persist_one(id) {}
             }
-            if !self.machine(id).is_slow {
+            if !self.machine(id).is_apply_paused {
                 self.apply(id);
             }
         }
-        has_done
+        made_progress
     }
 
     /// Delivers the in-flight messages addressed to the nodes in `to`, or to all nodes if `to` is
@@ -322,7 +323,7 @@ impl Group {
             let id = message.to;
             self.events.push(Event::Delivered(message.clone()));
             if let Err(error) = self.node(id).step(message) {
-                self.events.push(Event::Refused(id, error));
+                self.events.push(Event::Rejected(id, error));
             }
         }
         count
@@ -337,12 +338,12 @@ impl Group {
         let all: Vec<u64> = self.machines.keys().copied().collect();
         let ids = if ids.is_empty() { &all[..] } else { ids };
         for _ in 0..1000 {
-            let mut has_done = false;
+            let mut made_progress = false;
             for &id in ids {
-                has_done |= self.process(id);
+                made_progress |= self.process(id);
             }
-            has_done |= 0 < self.deliver(ids);
-            if !has_done {
+            made_progress |= 0 < self.deliver(ids);
+            if !made_progress {
                 return;
             }
         }
@@ -373,8 +374,13 @@ impl Group {
         let (index, conf) = (machine.applied, machine.conf.clone());
         let mut data = machine.state.join(" ");
         data.push(' ');
-        for storage in [&mut machine.disk, machine.node.as_mut().expect("node should be running").storage_mut()] {
-            storage.create_snapshot(index, conf.clone(), data.clone().into()).expect("applied index should be past the last snapshot");
+        for storage in [
+            &mut machine.disk,
+            machine.node.as_mut().expect("node should be running").storage_mut(),
+        ] {
+            storage
+                .create_snapshot(index, conf.clone(), data.clone().into())
+                .expect("applied index should be past the last snapshot");
             storage.compact(index).expect("applied entry should be in the log");
         }
     }
@@ -396,7 +402,9 @@ fn write(
     snapshot: Option<&Snapshot>,
 ) {
     if let Some(snapshot) = snapshot {
-        storage.apply_snapshot(snapshot.clone()).expect("snapshot in a Ready should be newer than the stored one");
+        storage
+            .apply_snapshot(snapshot.clone())
+            .expect("snapshot in a Ready should be newer than the stored one");
     }
     if let Some(hard_state) = hard_state {
         storage.set_hard_state(hard_state);

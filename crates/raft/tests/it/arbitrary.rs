@@ -11,7 +11,7 @@ use raft::{
 };
 
 /// The average number of steps per sequence.
-const SEQUENCE: usize = 200;
+const AVERAGE_SEQUENCE_LEN: usize = 200;
 
 /// The random bytes for one step. `kind` selects the operation and determines how `numbers` is
 /// interpreted.
@@ -52,7 +52,7 @@ fn term(choice: u8, own: u64) -> u64 {
 }
 
 /// A node and a minimal driver for it.
-struct Owner {
+struct Driver {
     node: Node<MemStorage, SeededRng>,
     config: Config,
     conf: ConfState,
@@ -61,8 +61,8 @@ struct Owner {
     to_persist: Vec<(u64, Option<SnapshotMeta>)>,
 }
 
-impl Owner {
-    fn new(settings: u8) -> Owner {
+impl Driver {
+    fn new(settings: u8) -> Driver {
         let config = Config {
             election_ticks: 4,
             heartbeat_ticks: 1,
@@ -86,11 +86,11 @@ impl Owner {
         storage.set_conf_state(conf.clone());
         let node = Node::new(config.clone(), storage, SeededRng::new(settings.into())).unwrap();
         let (to_apply, to_persist) = (Vec::new(), Vec::new());
-        let mut owner = Owner { node, config, conf, applied: 0, to_apply, to_persist };
+        let mut driver = Driver { node, config, conf, applied: 0, to_apply, to_persist };
         if settings & 64 == 0 {
-            owner.elect();
+            driver.elect();
         }
-        owner
+        driver
     }
 
     /// Makes the node leader by granting it all votes. Half of the sequences start this way.
@@ -225,7 +225,7 @@ impl Owner {
         ConfChange { transition, changes: (0..count).map(single).collect(), ..Default::default() }
     }
 
-    fn make(&mut self, step: Step) {
+    fn run_step(&mut self, step: Step) {
         let [a, b, ..] = step.numbers;
         match step.kind {
             0..130 => {
@@ -264,19 +264,25 @@ impl Owner {
     fn take_ready(&mut self) {
         let has_ready = self.node.has_ready();
         let ready = self.node.ready();
-        let says_something = ready.hard_state.is_some()
+        let is_non_empty = ready.hard_state.is_some()
             || !ready.entries.is_empty()
             || ready.snapshot.is_some()
             || !ready.messages.is_empty()
             || !ready.messages_after_persist.is_empty()
             || !ready.committed.is_empty()
             || !ready.reads.is_empty()
-            || !ready.reads_refused.is_empty()
+            || !ready.reads_rejected.is_empty()
             || ready.role.is_some();
-        assert!(has_ready || !says_something, "has_ready was false but the Ready is not empty: {ready:?}");
+        assert!(
+            has_ready || !is_non_empty,
+            "has_ready was false but the Ready is not empty: {ready:?}"
+        );
         // A Ready can be empty while a snapshot is being generated, but `has_ready` must then turn
         // false.
-        assert!(says_something || !self.node.has_ready(), "has_ready is still true after an empty Ready");
+        assert!(
+            is_non_empty || !self.node.has_ready(),
+            "has_ready is still true after an empty Ready"
+        );
         for message in ready.messages.iter().chain(&ready.messages_after_persist) {
             message.check().unwrap();
             assert_eq!(message.from, 1);
@@ -354,25 +360,25 @@ impl Owner {
 }
 
 #[test]
-fn no_sequence_of_inputs_breaks_a_node() {
+fn random_inputs_never_violate_invariants() {
     let steps: usize = std::env::var("RAFT_ARBITRARY_STEPS")
         .map_or(400_000, |steps| steps.parse().expect("RAFT_ARBITRARY_STEPS should be a number"));
-    let cases = steps.div_ceil(SEQUENCE);
+    let cases = steps.div_ceil(AVERAGE_SEQUENCE_LEN);
     let config = ProptestConfig {
         cases: u32::try_from(cases).unwrap(),
         failure_persistence: None,
         ..ProptestConfig::default()
     };
-    let made = std::cell::Cell::new(0);
+    let steps_run = std::cell::Cell::new(0);
     let mut runner = proptest::test_runner::TestRunner::new(config);
-    let sequences = (any::<u8>(), prop::collection::vec(step(), 0..=2 * SEQUENCE));
+    let sequences = (any::<u8>(), prop::collection::vec(step(), 0..=2 * AVERAGE_SEQUENCE_LEN));
     runner
         .run(&sequences, |(settings, steps)| {
-            let mut owner = Owner::new(settings);
-            made.set(made.get() + steps.len());
-            steps.into_iter().for_each(|step| owner.make(step));
+            let mut driver = Driver::new(settings);
+            steps_run.set(steps_run.get() + steps.len());
+            steps.into_iter().for_each(|step| driver.run_step(step));
             Ok(())
         })
         .unwrap();
-    println!("ran {} steps", made.get());
+    println!("ran {} steps", steps_run.get());
 }

@@ -50,7 +50,7 @@ pub(crate) fn vote(last_index: u64, last_term: u64) -> MessageBody {
 }
 
 /// Returns a successful append response for `index`.
-pub(crate) fn has(index: u64) -> MessageBody {
+pub(crate) fn append_ack(index: u64) -> MessageBody {
     MessageBody::AppendResponse { index, commit: 0, reject: None }
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn accept(leader: &mut CourseNode, message: &Message) {
     let MessageBody::Append { index, entries, .. } = &message.body else {
         panic!("expected an append, got {message:?}");
     };
-    leader.step(message.to, message.term, has(index + entries.len() as u64)).unwrap();
+    leader.step(message.to, message.term, append_ack(index + entries.len() as u64)).unwrap();
 }
 
 /// Commits and applies a new leader's no-op entry by acknowledging it from all followers.

@@ -33,23 +33,27 @@ use goldenscript::{Argument, Command, Context, Runner};
 use raft::{
     ConfChange, ConfChangeKind, ConfChangeSingle, ConfState, Config, ReadMode, SnapshotStatus,
     Storage, Transition,
-    testing::{Group, draw},
+    testing::{Group, render},
 };
 
 #[test]
 fn scripts() {
     let mut scripts = Vec::new();
-    for folder in
+    for directory in
         ["election", "replication", "read", "membership", "transfer", "snapshot", "persistence"]
     {
-        let folder = Path::new("tests/golden").join(folder);
-        scripts.extend(std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()));
+        let directory = Path::new("tests/golden").join(directory);
+        scripts.extend(std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()));
     }
     scripts.sort();
     assert!(60 <= scripts.len(), "expected at least 60 scripts, found {}", scripts.len());
     for script in scripts {
         let text = std::fs::read_to_string(&script).unwrap();
-        assert!(text.starts_with("# "), "{} must start with a comment that states the property under test", script.display());
+        assert!(
+            text.starts_with("# "),
+            "{} must start with a comment that states the property under test",
+            script.display()
+        );
         // Print the script name, so that it precedes any diff in the test output.
         println!("{}", script.display());
         goldenscript::run(&mut Script::default(), &script).unwrap();
@@ -61,7 +65,7 @@ type Fallible<T> = Result<T, Box<dyn StdError>>;
 #[derive(Default)]
 struct Script {
     group: Group,
-    make: Option<Box<dyn Fn(u64) -> Config>>,
+    make_config: Option<Box<dyn Fn(u64) -> Config>>,
 }
 
 /// Accessors for the arguments of a script command.
@@ -86,8 +90,8 @@ impl<'a> Arguments<'a> {
         })
     }
 
-    fn number(&self, name: &str, otherwise: u64) -> Fallible<u64> {
-        self.key(name).map_or(Ok(otherwise), |value| Ok(value.parse()?))
+    fn number(&self, name: &str, default: u64) -> Fallible<u64> {
+        self.key(name).map_or(Ok(default), |value| Ok(value.parse()?))
     }
 
     fn ids(&self) -> Fallible<Vec<u64>> {
@@ -130,7 +134,7 @@ impl Script {
         let max_apply_bytes = arguments.number("apply", 1 << 20)? as usize;
         let snapshot_ticks = arguments.number("snapshot_ticks", 0)? as u32;
         let low = arguments.number("low_priority", 0)?;
-        let make = move |id| Config {
+        let make_config = move |id| Config {
             election_ticks,
             heartbeat_ticks: 2,
             pre_vote,
@@ -154,8 +158,8 @@ impl Script {
             }
             conf.voters.retain(|id| !conf.learners.contains(id));
         }
-        self.group = Group::new(&conf, make);
-        self.make = Some(Box::new(make));
+        self.group = Group::new(&conf, make_config);
+        self.make_config = Some(Box::new(make_config));
         if let Some(leader) = arguments.key("leader") {
             let leader = leader.parse()?;
             self.group.node(leader).campaign();
@@ -192,9 +196,10 @@ impl Script {
         match command.name.as_str() {
             "group" => self.new_group(&arguments)?,
             "add" => {
-                let make = self.make.as_ref().ok_or("no group exists; run `group` first")?;
+                let make_config =
+                    self.make_config.as_ref().ok_or("no group exists; run `group` first")?;
                 for id in arguments.words() {
-                    self.group.add(make(id.parse()?), ConfState::default());
+                    self.group.add(make_config(id.parse()?), ConfState::default());
                 }
                 self.group.events.clear();
             }
@@ -248,13 +253,13 @@ impl Script {
             }
             "hand-over" => {
                 let ids = arguments.ids()?;
-                group.node(ids[0]).hand_over(ids[1..].to_vec());
+                group.node(ids[0]).transfer_leader_to_any(ids[1..].to_vec());
             }
             "ready" => {
                 for id in arguments.ids()? {
                     match group.take_ready(id) {
                         Some(ready) => {
-                            writeln!(out, "n{id} {}", draw::ready(&ready).join("\n"))?;
+                            writeln!(out, "n{id} {}", render::ready(&ready).join("\n"))?;
                         }
                         None => writeln!(out, "n{id} wants nothing")?,
                     }
@@ -285,14 +290,14 @@ impl Script {
                     while group.persist_one(id) {}
                 }
             }
-            "slow" => set(arguments.ids()?, |id| group.machine(id).is_slow = true),
+            "slow" => set(arguments.ids()?, |id| group.machine(id).is_apply_paused = true),
             "unslow" => {
                 for id in arguments.ids()? {
-                    group.machine(id).is_slow = false;
+                    group.machine(id).is_apply_paused = false;
                     group.apply(id);
                 }
             }
-            "tear" => set(arguments.ids()?, |id| group.tear(id)),
+            "tear" => set(arguments.ids()?, |id| group.crash_with_torn_writes(id)),
             "crash" => set(arguments.ids()?, |id| group.crash(id)),
             "start" => set(arguments.ids()?, |id| group.start(id)),
             "compact" => set(arguments.ids()?, |id| group.snapshot(id)),
@@ -318,8 +323,8 @@ impl Script {
                 group.events.extend(dropped.into_iter().map(raft::testing::Event::Lost));
             }
             "double" => {
-                let again = group.network.clone();
-                group.network.extend(again);
+                let duplicates = group.network.clone();
+                group.network.extend(duplicates);
             }
             "unreachable" => {
                 let ids = arguments.ids()?;
@@ -335,12 +340,12 @@ impl Script {
                 group.node(id).report_snapshot(words[0].parse()?, status);
             }
             "status" => {
-                for id in self.all_or(&arguments)? {
-                    writeln!(out, "{}", draw::status(self.group.machine(id)))?;
+                for id in self.ids_or_all(&arguments)? {
+                    writeln!(out, "{}", render::status(self.group.machine(id)))?;
                 }
             }
             "log" => {
-                for id in self.all_or(&arguments)? {
+                for id in self.ids_or_all(&arguments)? {
                     let status = self.group.node(id).status();
                     let (first, last) = (status.first_index, status.last_index);
                     // Show only the entries in storage, which excludes those not yet returned in a
@@ -351,38 +356,38 @@ impl Script {
                         true => storage.entries(first, last + 1, usize::MAX)?,
                         false => Vec::new(),
                     };
-                    writeln!(out, "n{id} {}", draw::entries(&entries))?;
+                    writeln!(out, "n{id} {}", render::entries(&entries))?;
                 }
             }
             "progress" => {
                 for id in arguments.ids()? {
-                    for line in draw::progress(group.machine(id)) {
+                    for line in render::progress(group.machine(id)) {
                         writeln!(out, "{line}")?;
                     }
                 }
             }
             "state" => {
-                for id in self.all_or(&arguments)? {
+                for id in self.ids_or_all(&arguments)? {
                     writeln!(out, "n{id} {}", self.group.machine(id).state.join(" "))?;
                 }
             }
             "conf" => {
-                for id in self.all_or(&arguments)? {
+                for id in self.ids_or_all(&arguments)? {
                     let conf = self.group.node(id).conf().clone();
-                    writeln!(out, "n{id} {}", draw::draw_conf(&conf))?;
+                    writeln!(out, "n{id} {}", render::render_conf(&conf))?;
                 }
             }
             other => return Err(format!("unknown command {other}").into()),
         }
         let events = std::mem::take(&mut self.group.events);
         for event in &events {
-            writeln!(out, "{}", draw::event(event))?;
+            writeln!(out, "{}", render::event(event))?;
         }
         Ok(())
     }
 
     /// Returns the node ids given as arguments, or all running nodes if there are none.
-    fn all_or(&self, arguments: &Arguments<'_>) -> Fallible<Vec<u64>> {
+    fn ids_or_all(&self, arguments: &Arguments<'_>) -> Fallible<Vec<u64>> {
         let ids = arguments.ids()?;
         if !ids.is_empty() {
             return Ok(ids);

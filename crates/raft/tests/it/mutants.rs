@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 /// Mutants in the Raft core that can only be detected by simulating whole stores with their disks.
 /// They are listed in `raftstore::MUTANTS` instead.
-const OF_STORES: [&str; 1] = ["leader_ignores_its_disk"];
+const STORE_LEVEL_MUTANTS: [&str; 1] = ["leader_ignores_its_disk"];
 
 #[test]
-fn the_table_of_mutants_is_complete() {
+fn mutant_table_matches_source() {
     let mut switches = BTreeSet::new();
     for file in std::fs::read_dir("src").unwrap() {
         let path = file.unwrap().path();
@@ -17,12 +17,16 @@ fn the_table_of_mutants_is_complete() {
         let text = std::fs::read_to_string(path).unwrap();
         for rest in text.split("mutant!(\"").skip(1) {
             let switch = rest.split('"').next().unwrap();
-            if !OF_STORES.contains(&switch) {
+            if !STORE_LEVEL_MUTANTS.contains(&switch) {
                 switches.insert(switch.to_owned());
             }
         }
     }
     let table: Vec<String> = raft::MUTANTS.iter().map(|(name, _)| (*name).to_owned()).collect();
-    assert_eq!(table, switches.into_iter().collect::<Vec<_>>(), "MUTANTS must list every switch once, in sorted order");
+    assert_eq!(
+        table,
+        switches.into_iter().collect::<Vec<_>>(),
+        "MUTANTS must list every switch once, in sorted order"
+    );
     assert!(15 <= table.len());
 }

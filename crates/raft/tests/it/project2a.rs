@@ -76,8 +76,8 @@ mod project2aa {
         r.read_messages();
         r.tick();
         let body = MessageBody::Heartbeat { commit: 0, round: 1 };
-        let beat = |to| Message { from: 1, to, term: 1, body: body.clone() };
-        assert_eq!(r.read_messages(), [beat(2), beat(3)]);
+        let heartbeat = |to| Message { from: 1, to, term: 1, body: body.clone() };
+        assert_eq!(r.read_messages(), [heartbeat(2), heartbeat(3)]);
     }
 
     fn non_leader_start_election(prepare: impl Fn(&mut CourseNode)) {
@@ -88,8 +88,8 @@ mod project2aa {
         }
         assert_eq!((r.node.term(), r.role()), (2, RoleKind::Candidate));
         assert_eq!(r.node.status().vote, 1);
-        let ask = |to| Message { from: 1, to, term: 2, body: vote(0, 0) };
-        assert_eq!(r.read_messages(), [ask(2), ask(3)]);
+        let request = |to| Message { from: 1, to, term: 2, body: vote(0, 0) };
+        assert_eq!(r.read_messages(), [request(2), request(3)]);
     }
 
     #[test]
@@ -136,14 +136,14 @@ mod project2aa {
             (1, 2, true),
             (2, 1, true),
         ];
-        for (at, (voted_for, candidate, is_refused)) in cases.into_iter().enumerate() {
+        for (at, (voted_for, candidate, should_reject)) in cases.into_iter().enumerate() {
             let mut r = node(&ids(3));
             r.set_term(1);
             r.set_vote(voted_for);
             r.step(candidate, 1, vote(0, 0)).unwrap();
-            let body = MessageBody::VoteResponse { granted: !is_refused };
-            let answer = Message { from: 1, to: candidate, term: 1, body };
-            assert_eq!(r.read_messages(), [answer], "case {at}");
+            let body = MessageBody::VoteResponse { granted: !should_reject };
+            let response = Message { from: 1, to: candidate, term: 1, body };
+            assert_eq!(r.read_messages(), [response], "case {at}");
         }
     }
 
@@ -170,7 +170,10 @@ mod project2aa {
             }
             timeouts.insert(time);
         }
-        assert!((11..20).all(|time| timeouts.contains(&time)), "expected every timeout in 11..20, got {timeouts:?}");
+        assert!(
+            (11..20).all(|time| timeouts.contains(&time)),
+            "expected every timeout in 11..20, got {timeouts:?}"
+        );
     }
 
     #[test]
@@ -274,7 +277,7 @@ mod project2aa {
         assert_eq!(network.node(1).role(), RoleKind::Leader);
     }
 
-    fn candidate_reset_term(leader_says: MessageBody) {
+    fn candidate_reset_term(leader_message: MessageBody) {
         let mut network = Network::new(&[true; 3]);
         network.at(1, CourseNode::hup);
         for (id, role) in [(1, RoleKind::Leader), (2, RoleKind::Follower), (3, RoleKind::Follower)]
@@ -291,7 +294,7 @@ mod project2aa {
         }
         network.recover();
         let term = network.node(1).node.term();
-        network.send(1, 3, term, leader_says);
+        network.send(1, 3, term, leader_message);
         assert_eq!(network.node(3).role(), RoleKind::Follower);
         assert_eq!(network.node(3).node.term(), network.node(1).node.term());
     }
@@ -446,7 +449,9 @@ mod project2ab {
         let messages = r.read_messages();
         assert_eq!(messages.iter().map(|message| message.to).collect::<Vec<_>>(), [2, 3]);
         for message in messages {
-            let MessageBody::Append { commit, .. } = message.body else { panic!("expected an append, got {message:?}") };
+            let MessageBody::Append { commit, .. } = message.body else {
+                panic!("expected an append, got {message:?}")
+            };
             assert_eq!(commit, last + 1);
         }
     }
@@ -519,7 +524,7 @@ mod project2ab {
     #[test]
     fn test_follower_check_message_type_msg_append_2ab() {
         let cases = [(0, 0, false), (1, 1, false), (2, 2, false), (1, 2, true), (3, 3, true)];
-        for (at, (term, index, is_rejected_there)) in cases.into_iter().enumerate() {
+        for (at, (term, index, should_reject)) in cases.into_iter().enumerate() {
             let mut r = CourseNode::new(1, &ids(3), 10, 1, storage(&entries(&[1, 2])));
             r.set_committed(1);
             r.become_follower(2, 2);
@@ -527,7 +532,7 @@ mod project2ab {
             r.step(2, 2, append(index, term, vec![], 0)).unwrap();
             let messages = r.read_messages();
             assert_eq!((messages.len(), messages[0].term), (1, 2), "case {at}");
-            assert_eq!(is_rejected(&messages[0]), is_rejected_there, "case {at}");
+            assert_eq!(is_rejected(&messages[0]), should_reject, "case {at}");
         }
     }
 
@@ -593,8 +598,9 @@ mod project2ab {
                 r.tick();
             }
             let last = terms.len() as u64;
-            let ask = |to| Message { from: 1, to, term, body: vote(last, terms[terms.len() - 1]) };
-            assert_eq!(r.read_messages(), [ask(2), ask(3)]);
+            let request =
+                |to| Message { from: 1, to, term, body: vote(last, terms[terms.len() - 1]) };
+            assert_eq!(r.read_messages(), [request(2), request(3)]);
         }
     }
 
@@ -611,12 +617,12 @@ mod project2ab {
             (&[2], 1, 2, true),
             (&[2, 1], 1, 1, true),
         ];
-        for (at, (terms, last_term, last_index, is_refused)) in cases.into_iter().enumerate() {
+        for (at, (terms, last_term, last_index, should_reject)) in cases.into_iter().enumerate() {
             let mut r = CourseNode::new(1, &ids(2), 10, 1, storage(&entries(terms)));
             r.step(2, 3, vote(last_index, last_term)).unwrap();
             let messages = r.read_messages();
             assert_eq!(messages.len(), 1, "case {at}");
-            assert_eq!(is_rejected(&messages[0]), is_refused, "case {at}");
+            assert_eq!(is_rejected(&messages[0]), should_reject, "case {at}");
         }
     }
 
@@ -629,7 +635,7 @@ mod project2ab {
             r.become_leader();
             r.read_messages();
             r.propose(b"").unwrap();
-            r.step(2, r.node.term(), has(index)).unwrap();
+            r.step(2, r.node.term(), append_ack(index)).unwrap();
             assert_eq!(r.committed(), commit);
         }
     }
@@ -833,7 +839,7 @@ mod project2ab {
             (2, (2, 2), vec![], 3, 2, 2, false),
             (2, (2, 2), vec![], 4, 2, 2, false),
         ];
-        for (at, (term, (index, log_term), new, commit, last, committed, is_refused)) in
+        for (at, (term, (index, log_term), new, commit, last, committed, should_reject)) in
             cases.into_iter().enumerate()
         {
             let mut r = CourseNode::new(1, &[1], 10, 1, storage(&entries(&[1, 2])));
@@ -842,7 +848,7 @@ mod project2ab {
             assert_eq!((r.last_index(), r.committed()), (last, committed), "case {at}");
             let messages = r.read_messages();
             assert_eq!(messages.len(), 1, "case {at}");
-            assert_eq!(is_rejected(&messages[0]), is_refused, "case {at}");
+            assert_eq!(is_rejected(&messages[0]), should_reject, "case {at}");
         }
     }
 
@@ -871,7 +877,7 @@ mod project2ab {
             (Leader, 3, 3, 1, true),
             (Candidate, 3, 3, 1, true),
         ];
-        for (at, (role, last_index, last_term, voted_for, is_refused)) in
+        for (at, (role, last_index, last_term, voted_for, should_reject)) in
             cases.into_iter().enumerate()
         {
             let mut r = CourseNode::new(1, &ids(2), 10, 1, storage(&entries(&[2, 2])));
@@ -889,7 +895,7 @@ mod project2ab {
             r.step(2, term, vote(last_index, last_term)).unwrap();
             let messages = r.read_messages();
             assert_eq!(messages.len(), 1, "case {at}");
-            assert_eq!(is_rejected(&messages[0]), is_refused, "case {at}");
+            assert_eq!(is_rejected(&messages[0]), should_reject, "case {at}");
         }
     }
 

@@ -16,10 +16,10 @@ use crate::course::*;
 
 /// Returns a snapshot at index 11 and term 11, the values that the course uses.
 fn snapshot(members: &[u64]) -> Snapshot {
-    at(11, 11, members)
+    snapshot_at(11, 11, members)
 }
 
-fn at(index: u64, term: u64, members: &[u64]) -> Snapshot {
+fn snapshot_at(index: u64, term: u64, members: &[u64]) -> Snapshot {
     let conf = ConfState::of_voters(members.iter().copied());
     Snapshot { meta: SnapshotMeta { index, term, conf }, data: Bytes::new() }
 }
@@ -37,7 +37,7 @@ fn test_restore_snapshot_2c() {
 fn test_restore_ignore_snapshot_2c() {
     let mut r = CourseNode::new(1, &ids(2), 10, 1, storage(&entries(&[1, 1, 1])));
     r.set_committed(3);
-    r.handle_snapshot(at(1, 1, &[1, 2]));
+    r.handle_snapshot(snapshot_at(1, 1, &[1, 2]));
     assert_eq!(r.committed(), 3);
 }
 
@@ -52,12 +52,15 @@ fn test_provide_snap_2c() {
     r.propose(b"somedata").unwrap();
     let messages = r.read_messages();
     assert_eq!(messages.len(), 1);
-    assert!(matches!(messages[0].body, MessageBody::Snapshot(_)), "expected a snapshot, got {messages:?}");
+    assert!(
+        matches!(messages[0].body, MessageBody::Snapshot(_)),
+        "expected a snapshot, got {messages:?}"
+    );
 }
 
 /// Sends `snapshot` to node 2 in term 2, as the course does, and checks that it is rejected. Then
 /// sends it in term 11, which is valid.
-fn take_snapshot(r: &mut CourseNode, snapshot: Snapshot) {
+fn receive_snapshot(r: &mut CourseNode, snapshot: Snapshot) {
     let before = r.node.status();
     let message = |term| Message {
         from: 1,
@@ -74,14 +77,14 @@ fn take_snapshot(r: &mut CourseNode, snapshot: Snapshot) {
 #[test]
 fn test_restore_from_snap_msg_2c() {
     let mut r = CourseNode::new(2, &ids(2), 10, 1, MemStorage::new([]));
-    take_snapshot(&mut r, snapshot(&[1, 2]));
+    receive_snapshot(&mut r, snapshot(&[1, 2]));
     assert_eq!(r.leader(), 1);
 }
 
 #[test]
 fn test_restore_from_snap_with_overlaping_peers_msg_2c() {
     let mut r = CourseNode::new(2, &ids(3), 10, 1, MemStorage::new([]));
-    take_snapshot(&mut r, snapshot(&[2, 3, 4]));
+    receive_snapshot(&mut r, snapshot(&[2, 3, 4]));
     assert_eq!(r.leader(), 1);
     assert_eq!(r.node.conf().members(), [2, 3, 4]);
 }
@@ -118,7 +121,7 @@ fn test_raw_node_restart_from_snapshot_2c() {
     let log = [data(1, 3, b"foo")];
     let mut storage = MemStorage::new([]);
     storage.set_hard_state(HardState { term: 1, vote: 0, commit: 3 });
-    storage.apply_snapshot(at(2, 1, &[1, 2])).unwrap();
+    storage.apply_snapshot(snapshot_at(2, 1, &[1, 2])).unwrap();
     storage.append(&log);
     let mut r = CourseNode::new(1, &[], 10, 1, storage);
     let ready = r.node.ready();

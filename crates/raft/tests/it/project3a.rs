@@ -46,13 +46,13 @@ fn test_commit_after_remove_node_3a() {
     r.become_leader();
     // The course proposes the conf change at this point and commits it together with the no-op.
     assert_eq!(r.propose_conf_change(remove(2)), Err(ProposeError::ConfChangePending));
-    r.step(2, 1, has(1)).unwrap();
+    r.step(2, 1, append_ack(1)).unwrap();
     let mut entries = r.next_entries();
 
     let (index, term) = r.propose_conf_change(remove(2)).unwrap();
     assert!(r.next_entries().is_empty());
     r.propose(b"hello").unwrap();
-    r.step(2, term, has(index)).unwrap();
+    r.step(2, term, append_ack(index)).unwrap();
     entries.extend(r.next_entries());
     assert_eq!(entries.len(), 2);
     assert_eq!(entries[0], entry(1, 1));

@@ -6,7 +6,7 @@ use raft::{
 
 /// Sends a heartbeat from node 1 to node 2 and leaves the response in flight. Delivering that
 /// response resumes probing.
-fn beat(group: &mut Group) {
+fn send_heartbeat(group: &mut Group) {
     for _ in 0..2 {
         group.node(1).tick();
     }
@@ -16,7 +16,7 @@ fn beat(group: &mut Group) {
 }
 
 #[test]
-fn a_late_demand_for_one_is_over_when_entries_are_acknowledged() {
+fn append_ack_cancels_stale_snapshot_request() {
     let mut group = Group::new(&ConfState::of_voters([1]), Config::new);
     group.add(Config::new(2), ConfState::default());
     group.node(1).campaign();
@@ -26,8 +26,8 @@ fn a_late_demand_for_one_is_over_when_entries_are_acknowledged() {
     group.process(1);
     group.deliver(&[2]);
     group.process(2);
-    let demand = group.network.clone();
-    assert_eq!(demand.len(), 1);
+    let snapshot_request = group.network.clone();
+    assert_eq!(snapshot_request.len(), 1);
 
     group.snapshot(1);
     group.deliver(&[1]);
@@ -38,13 +38,13 @@ fn a_late_demand_for_one_is_over_when_entries_are_acknowledged() {
     group.network.clear();
     group.node(1).report_snapshot(2, SnapshotStatus::Finished);
     group.node(1).propose("a".into()).unwrap();
-    beat(&mut group);
+    send_heartbeat(&mut group);
     group.deliver(&[1]);
     group.process(1);
     group.deliver(&[2]);
     group.process(2);
     assert_eq!(group.network.len(), 1, "only the append response should be in flight");
-    for message in demand.into_iter().rev() {
+    for message in snapshot_request.into_iter().rev() {
         group.network.push_front(message);
     }
     group.deliver(&[1]);

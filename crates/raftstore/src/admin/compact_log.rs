@@ -1,4 +1,5 @@
-//! CompactLog: truncates a region's Raft log. Each replica truncates once the applied entries are durable in its engine.
+//! CompactLog: truncates a region's Raft log. Each replica truncates once the applied entries are
+//! durable in its engine.
 
 use raft_log::{LogBatch, RaftLog};
 use types::{PeerId, RegionId, marks::mutant};
@@ -28,18 +29,19 @@ pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Pee
     if !is_long && !is_large {
         return;
     }
-    let mut spared = applied.saturating_sub(config.log_gc_spare);
+    let mut retain_after = applied.saturating_sub(config.log_gc_retain_entries);
     if is_large {
-        spared = spared.max(log.before_last(region, config.log_gc_bytes));
+        retain_after = retain_after.max(log.compact_index_for_size(region, config.log_gc_bytes));
     }
-    let silence = u64::from(config.core.election_ticks);
-    let catches_up =
-        |member: raft::PeerStatus| member.silent_ticks < silence && member.matched < spared;
-    if bytes < peer.size.bytes && peer.node.peers().any(catches_up) {
+    let timeout = u64::from(config.core.election_ticks);
+    let is_catching_up = |member: raft::PeerStatus| {
+        member.ticks_since_contact < timeout && member.matched < retain_after
+    };
+    if bytes < peer.size.bytes && peer.node.peers().any(is_catching_up) {
         return;
     }
     let slowest = peer.node.peers().map(|peer| peer.matched).min().unwrap_or(applied);
-    let index = slowest.max(spared).min(applied.saturating_sub(1));
+    let index = slowest.max(retain_after).min(applied.saturating_sub(1));
     if bounds.base_index < index {
         let command = AdminCommand::CompactLog { index };
         let payload = Payload::Admin { epoch: peer.region.epoch, command };
@@ -52,8 +54,12 @@ pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Pee
 
 /// Applies a CompactLog command. It writes nothing to the engine, and only emits an effect for the
 /// store.
-pub(crate) fn apply<A>(known: &AppliedRegion, index: u64, effects: &mut Vec<Effect>) -> Outcome<A> {
-    effects.push(Effect::CompactLog { index: index.min(known.applied.index) });
+pub(crate) fn apply<A>(
+    replica: &AppliedRegion,
+    index: u64,
+    effects: &mut Vec<Effect>,
+) -> Outcome<A> {
+    effects.push(Effect::CompactLog { index: index.min(replica.applied.index) });
     Outcome::Changed(Vec::new())
 }
 

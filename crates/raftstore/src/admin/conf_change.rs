@@ -1,4 +1,5 @@
-//! Conf change: adds, promotes, demotes or removes members, in a single step or through joint consensus.
+//! Conf change: adds, promotes, demotes or removes members, in a single step or through joint
+//! consensus.
 
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use types::{
 };
 
 use crate::{
-    apply::{AppliedRegion, Applier, Effect, Machine, Outcome},
-    command::EpochAndPeers,
+    apply::{AppliedRegion, Applier, Effect, Outcome, StateMachine},
+    command::ConfChangeContext,
     error::{Error, Result},
     peer::Peer,
     request::{Admission, Token},
@@ -33,23 +34,26 @@ impl Peer {
         &mut self,
         epoch: RegionEpoch,
         changes: &[(Option<PeerRole>, Member)],
-        silence: u64,
-        hears: impl Fn(StoreId) -> bool,
+        timeout: u64,
+        is_reachable: impl Fn(StoreId) -> bool,
         token: Token,
     ) -> Admission {
-        self.check_leads_at(epoch)?;
+        self.check_leader_and_epoch(epoch)?;
         let mut singles = Vec::new();
         for (role, member) in changes {
             let (id, store) = (member.id, member.store_id);
             let kind = match role {
                 Some(PeerRole::Learner) => ConfChangeKind::AddLearner,
-                Some(_) if self.may_vote(member, silence, &hears) => ConfChangeKind::AddVoter,
+                Some(_) if self.may_vote(member, timeout, &is_reachable) => {
+                    ConfChangeKind::AddVoter
+                }
                 Some(_) if changes.len() == 1 && self.find_member(member).is_none() => {
                     ConfChangeKind::AddLearner
                 }
                 Some(_) if self.find_member(member).is_none() => {
-                    let reason =
-                        format!("cannot add voter {id} in a joint change: add it as a learner first");
+                    let reason = format!(
+                        "cannot add voter {id} in a joint change: add it as a learner first"
+                    );
                     return Err(self.invalid(&reason).into());
                 }
                 Some(_) => {
@@ -65,8 +69,9 @@ impl Peer {
                 );
                 return Err(self.invalid(&reason).into());
             }
-            let neighbour = self.region.peer_on(member.store_id);
-            if kind != ConfChangeKind::Remove && neighbour.is_some_and(|peer| peer.id != member.id)
+            let same_store_peer = self.region.peer_on(member.store_id);
+            if kind != ConfChangeKind::Remove
+                && same_store_peer.is_some_and(|peer| peer.id != member.id)
             {
                 let reason =
                     format!("cannot add peer {id}: store {store} already has a peer of the region");
@@ -75,7 +80,7 @@ impl Peer {
             singles.push(ConfChangeSingle { kind, id: member.id.0 });
         }
         let peers = changes.iter().map(|(_, member)| *member).collect();
-        let context = EpochAndPeers { epoch, peers }.encode();
+        let context = ConfChangeContext { epoch, peers }.encode();
         let change = ConfChange { transition: Transition::Auto, changes: singles, context };
         let result = self.node.propose_conf_change(change);
         self.track_proposal(result, token)
@@ -87,65 +92,71 @@ impl Peer {
 
     /// Returns whether a peer can be a voter. It must not need a snapshot, and it must be either a
     /// voter already or responsive.
-    fn may_vote(&self, member: &Member, silence: u64, hears: impl Fn(StoreId) -> bool) -> bool {
+    fn may_vote(
+        &self,
+        member: &Member,
+        timeout: u64,
+        is_reachable: impl Fn(StoreId) -> bool,
+    ) -> bool {
         let status = self.node.status();
         let votes = self.find_member(member).map(|peer| peer.role != PeerRole::Learner);
         let can_vote = |peer: &raft::PeerStatus| {
-            let is_heard = peer.silent_ticks < silence && hears(member.store_id);
-            let is_there = votes == Some(true) || is_heard;
-            peer.id == member.id.0 && status.first_index <= peer.matched + 1 && is_there
+            let is_responsive = peer.ticks_since_contact < timeout && is_reachable(member.store_id);
+            let is_eligible = votes == Some(true) || is_responsive;
+            peer.id == member.id.0 && status.first_index <= peer.matched + 1 && is_eligible
         };
         votes.is_some() && status.peers.iter().any(can_vote)
     }
 }
 
-impl<M: Machine> Applier<M> {
-    /// Applies a conf change. A rejected change still has an effect, because Raft waits for every conf change.
+impl<M: StateMachine> Applier<M> {
+    /// Applies a conf change. A rejected change still has an effect, because Raft waits for every
+    /// conf change.
     pub(crate) fn apply_conf_change(
         &mut self,
-        known: &mut AppliedRegion,
+        replica: &mut AppliedRegion,
         change: ConfChange,
         effects: &mut Vec<Effect>,
-    ) -> Result<Outcome<M::Answer>> {
-        let region_id = known.region.id;
+    ) -> Result<Outcome<M::Response>> {
+        let region_id = replica.region.id;
         let context = if change.context.is_empty() {
             // An empty context marks the leader's automatic change to leave a joint configuration.
-            EpochAndPeers { epoch: known.region.epoch, peers: Vec::new() }
+            ConfChangeContext { epoch: replica.region.epoch, peers: Vec::new() }
         } else {
-            EpochAndPeers::decode(&change.context)
-                .map_err(|error| Error::damaged(region_id, error))?
+            ConfChangeContext::decode(&change.context)
+                .map_err(|error| Error::corrupt(region_id, error))?
         };
         let reject = |outcome, effects: &mut Vec<Effect>| {
             let noop = ConfChangeSingle { kind: ConfChangeKind::AddVoter, id: 0 };
             let change = ConfChange { changes: vec![noop], ..ConfChange::default() };
-            effects.push(Effect::Members { change, region: known.region.clone() });
+            effects.push(Effect::ConfChange { change, region: replica.region.clone() });
             Ok(outcome)
         };
-        if context.epoch != known.region.epoch {
+        if context.epoch != replica.region.epoch {
             return reject(Outcome::EpochNotMatch, effects);
         }
-        let (conf, region) = match next_members(known, &change, &context.peers) {
+        let (conf, region) = match next_members(replica, &change, &context.peers) {
             Ok(next) => next,
-            Err(reason) => return reject(Outcome::Refused(reason), effects),
+            Err(reason) => return reject(Outcome::Rejected(reason), effects),
         };
         // Save this store's peer, because the tombstone must record it if the change removes it.
-        let old_own = known.region.peers.iter().find(|peer| peer.id == known.peer_id).copied();
-        known.change(conf, region.clone());
-        if region.peers.iter().any(|peer| peer.id == known.peer_id) {
+        let old_own = replica.region.peers.iter().find(|peer| peer.id == replica.peer_id).copied();
+        replica.set_conf(conf, region.clone());
+        if region.peers.iter().any(|peer| peer.id == replica.peer_id) {
             self.put_region(&region);
         } else if mutant!("tombstone_is_written_late") {
-            known.is_removed = true;
+            replica.is_removed = true;
         } else {
             // Write the tombstone in the same batch, so that a restart cannot revive the peer
             // (tikv#1262).
-            known.is_removed = true;
-            let mut gone = Region::clone(&region);
-            gone.peers.extend(old_own);
-            let state = RegionState { state: PeerState::Tombstone, region: gone };
+            replica.is_removed = true;
+            let mut tombstone = Region::clone(&region);
+            tombstone.peers.extend(old_own);
+            let state = RegionState { state: PeerState::Tombstone, region: tombstone };
             state::put_region_state(&mut self.batch, &state);
         }
         let changed = Outcome::Changed(vec![Region::clone(&region)]);
-        effects.push(Effect::Members { change, region });
+        effects.push(Effect::ConfChange { change, region });
         Ok(changed)
     }
 }
@@ -153,14 +164,14 @@ impl<M: Machine> Applier<M> {
 /// Returns the configuration and the region after `change`, or the reason why the change is
 /// invalid.
 fn next_members(
-    known: &AppliedRegion,
+    replica: &AppliedRegion,
     change: &ConfChange,
     added: &[Member],
 ) -> Result<(ConfState, Arc<Region>), &'static str> {
-    let conf = known.conf().after(change)?;
+    let conf = replica.conf().after(change)?;
     let mut peers = Vec::new();
     let mut changed = 0;
-    let old = known.region.peers.iter();
+    let old = replica.region.peers.iter();
     let new = added.iter().filter(|new| old.clone().all(|old| old.id != new.id));
     for peer in old.clone().chain(new) {
         let is_new = old.clone().all(|old| old.id != peer.id);
@@ -181,7 +192,7 @@ fn next_members(
     if peers.len() != conf.members().len() {
         return Err("conf change adds a peer without a store ID");
     }
-    let Region { id, range, epoch, .. } = &*known.region;
+    let Region { id, range, epoch, .. } = &*replica.region;
     let epoch = RegionEpoch { conf_ver: epoch.conf_ver + changed, ..*epoch };
     let region = Arc::new(Region { id: *id, range: range.clone(), epoch, peers });
     Ok((conf, region))

@@ -1,15 +1,18 @@
-//! Force leader: unsafe recovery of a region that has permanently lost its quorum, on an operator's request.
+//! Force leader: unsafe recovery of a region that has permanently lost its quorum, on an operator's
+//! request.
 //!
-//! The chosen peer applies its whole log, including entries that are not known to be committed, because some of them may
-//! have been acknowledged. It then restarts as the only member, with an epoch that no other replica can have reached.
-//! Surviving replicas learn from it that they were removed, and the scheduler adds new ones.
+//! The chosen peer applies its whole log, including entries that are not known to be committed,
+//! because some of them may have been acknowledged. It then restarts as the only member, with an
+//! epoch that no other replica can have reached. Surviving replicas learn from it that they were
+//! removed, and the scheduler adds new ones.
 //!
 //! ```text
 //!  force_leader ── log sync ──► log tail, Task::ForceLeader ── engine sync ──► restart_as_sole_voter
 //! ```
 //!
-//! A crash may interrupt any step. Until the new region is durable, the store reopens the old one and the operator's
-//! tool repeats the request. All records use formats that every version can read.
+//! A crash may interrupt any step. Until the new region is durable, the store reopens the old one
+//! and the operator's tool repeats the request. All records use formats that every version can
+//! read.
 //!
 //! A range with no surviving replica gets an empty region instead (`create_empty`).
 
@@ -23,7 +26,7 @@ use types::{
 };
 
 use crate::{
-    apply::{Applied, AppliedRegion, Applier, Effect, Machine, Task},
+    apply::{Applied, AppliedRegion, Applier, Effect, StateMachine, Task},
     error::{Error, Result},
     events::Output,
     log_storage::from_log,
@@ -42,14 +45,14 @@ pub(crate) struct PendingForceLeader {
     /// The peer's applied index when it was stopped.
     applied: u64,
     /// The desired state of the region after recovery.
-    wanted: Region,
+    target: Region,
 }
 
 impl<A> Store<A> {
     /// Starts force leader recovery for a region. `target` is the desired region, with this store's
     /// peer as its only voter. Does nothing if the recovery is already in progress or complete.
-    pub(crate) fn force_leader(&mut self, epoch: RegionEpoch, wanted: Region) -> Result<Admission> {
-        let region_id = wanted.id;
+    pub(crate) fn force_leader(&mut self, epoch: RegionEpoch, target: Region) -> Result<Admission> {
+        let region_id = target.id;
         if self.force_leaders.contains_key(&region_id) {
             return Ok(Ok(()));
         }
@@ -65,14 +68,16 @@ impl<A> Store<A> {
         if epoch != peer.region.epoch {
             return Ok(Err(Rejection::StaleEpoch));
         }
-        if !is_sole_voter(&wanted, peer.id) || wanted.epoch.conf_ver <= epoch.conf_ver {
-            let reason = "cannot force leader: the target region must have a higher conf_ver and this peer as its only voter";
+        if !is_sole_voter(&target, peer.id) || target.epoch.conf_ver <= epoch.conf_ver {
+            let reason = "cannot force leader: the target region must have a higher conf_ver and this peer \
+                 as its only voter";
             return Ok(Err(peer.invalid(reason).into()));
         }
         // A learner never campaigns, so it does not notice that its leader is lost.
-        let is_led = peer.node.role().leader != 0 && peer.member().role != PeerRole::Learner;
-        if is_led || !peer.lifecycle.is_active() {
-            let reason = "cannot force leader: the peer has a leader, is installing a snapshot or is being removed";
+        let has_leader = peer.node.role().leader != 0 && peer.member().role != PeerRole::Learner;
+        if has_leader || !peer.lifecycle.is_active() {
+            let reason = "cannot force leader: the peer has a leader, is installing a snapshot or is being \
+                 removed";
             return Ok(Err(peer.busy(reason).into()));
         }
         sometimes!("store: force leader recovers a region without a quorum");
@@ -85,33 +90,37 @@ impl<A> Store<A> {
         self.cx.out.push(Output::SyncLog);
         let Some(peer) = self.stop_peer(region_id) else { return Ok(Ok(())) };
         self.regions.reserve_unsynced(peer.region.range.clone());
-        let pending = PendingForceLeader { ticket, applied: peer.applied.index, wanted };
+        let pending = PendingForceLeader { ticket, applied: peer.applied.index, target };
         self.force_leaders.insert(region_id, pending);
         Ok(Ok(()))
     }
 
     /// Creates an empty region for a range that has lost all of its replicas.
-    pub(crate) fn create_empty(&mut self, wanted: Region) -> Result<Admission> {
-        let region_id = wanted.id;
-        let refused = |reason: &str| {
+    pub(crate) fn create_empty(&mut self, target: Region) -> Result<Admission> {
+        let region_id = target.id;
+        let reject = |reason: &str| {
             Ok(Err(RegionError::Invalid { region: region_id, reason: reason.to_owned() }.into()))
         };
-        let [own] = wanted.peers[..] else { return refused("cannot create empty region: it must have exactly one peer") };
-        if own.store_id != self.cx.config.store_id || wanted.range.is_empty() {
-            return refused("cannot create empty region: its range is empty or its peer is on another store");
+        let [own] = target.peers[..] else {
+            return reject("cannot create empty region: it must have exactly one peer");
+        };
+        if own.store_id != self.cx.config.store_id || target.range.is_empty() {
+            return reject(
+                "cannot create empty region: its range is empty or its peer is on another store",
+            );
         }
-        let known = state::region_state(&*self.cx.engine.snapshot()?, region_id)?;
-        if known.is_some() || self.cx.peers.contains_key(&region_id) {
-            return refused("cannot create empty region: its ID is already in use");
+        let existing = state::region_state(&*self.cx.engine.snapshot()?, region_id)?;
+        if existing.is_some() || self.cx.peers.contains_key(&region_id) {
+            return reject("cannot create empty region: its ID is already in use");
         }
-        if self.regions.overlaps(&wanted.range, region_id)
-            || self.regions.is_reserved(&wanted.range)
+        if self.regions.overlaps(&target.range, region_id)
+            || self.regions.is_reserved(&target.range)
         {
-            return refused("cannot create empty region: its range overlaps another region");
+            return reject("cannot create empty region: its range overlaps another region");
         }
         sometimes!("store: empty region is created for a lost range");
-        self.regions.reserve_unsynced(wanted.range.clone());
-        self.cx.out.push(Output::Apply(Task::CreateEmpty { peer_id: own.id, region: wanted }));
+        self.regions.reserve_unsynced(target.range.clone());
+        self.cx.out.push(Output::Apply(Task::CreateEmpty { peer_id: own.id, region: target }));
         Ok(Ok(()))
     }
 
@@ -119,12 +128,12 @@ impl<A> Store<A> {
     /// entries to the applier.
     pub(crate) fn apply_log_tails(&mut self, ticket: Ticket) -> Result<()> {
         let ready = self.force_leaders.extract_if(.., |_, pending| pending.ticket <= ticket);
-        for (region_id, PendingForceLeader { applied, wanted, .. }) in ready {
-            let peer_id = wanted.peers.first().map_or(PeerId(0), |peer| peer.id);
+        for (region_id, PendingForceLeader { applied, target, .. }) in ready {
+            let peer_id = target.peers.first().map_or(PeerId(0), |peer| peer.id);
             for entries in log_tail(&self.cx.log, region_id, peer_id, applied)? {
                 self.cx.out.push(Output::Apply(Task::Entries { region_id, peer_id, entries }));
             }
-            self.cx.out.push(Output::Apply(Task::ForceLeader { peer_id, region: wanted }));
+            self.cx.out.push(Output::Apply(Task::ForceLeader { peer_id, region: target }));
         }
         Ok(())
     }
@@ -147,33 +156,34 @@ impl<A> Store<A> {
     }
 }
 
-impl<M: Machine> Applier<M> {
+impl<M: StateMachine> Applier<M> {
     /// Makes a peer the only member of its region, after it has applied its whole log. The new
     /// range is the intersection of the current range and the range of `target`.
     pub(crate) fn apply_force_leader(
         &mut self,
         peer_id: PeerId,
-        wanted: Region,
-    ) -> Result<Applied<M::Answer>> {
-        let region_id = wanted.id;
-        let known = self.regions.get_mut(&region_id).filter(|known| known.peer_id == peer_id);
-        let Some(known) = known else {
-            let error = raft::Error::State("cannot force leader: peer is not registered with the applier");
+        target: Region,
+    ) -> Result<Applied<M::Response>> {
+        let region_id = target.id;
+        let replica = self.regions.get_mut(&region_id).filter(|replica| replica.peer_id == peer_id);
+        let Some(replica) = replica else {
+            let error =
+                raft::Error::State("cannot force leader: peer is not registered with the applier");
             return Err(Error::Raft { region: region_id, error });
         };
-        let RegionEpoch { conf_ver, version } = known.region.epoch;
+        let RegionEpoch { conf_ver, version } = replica.region.epoch;
         let epoch = RegionEpoch {
-            conf_ver: wanted.epoch.conf_ver.max(conf_ver + 1),
-            version: wanted.epoch.version.max(version),
+            conf_ver: target.epoch.conf_ver.max(conf_ver + 1),
+            version: target.epoch.version.max(version),
         };
         // A split in the log tail may have shrunk the region since the operator inspected it.
-        let kept = wanted.range.intersect(&known.region.range);
-        let range = if kept.is_empty() { known.region.range.clone() } else { kept };
-        let region = Arc::new(Region { range, epoch, ..wanted });
-        known.change(conf_of(&region), region.clone());
-        let applied = known.applied;
+        let kept = target.range.intersect(&replica.region.range);
+        let range = if kept.is_empty() { replica.region.range.clone() } else { kept };
+        let region = Arc::new(Region { range, epoch, ..target });
+        replica.set_conf(conf_of(&region), region.clone());
+        let applied = replica.applied;
         self.put_region(&region);
-        Ok(Applied::of_effect(region.id, peer_id, applied, Effect::Alone { region }))
+        Ok(Applied::from_effect(region.id, peer_id, applied, Effect::Recovered { region }))
     }
 
     /// Clears the region's range and writes the initial state of an empty region.
@@ -181,14 +191,14 @@ impl<M: Machine> Applier<M> {
         &mut self,
         peer_id: PeerId,
         region: Region,
-    ) -> Result<Applied<M::Answer>> {
+    ) -> Result<Applied<M::Response>> {
         self.clear(&region.range)?;
         let (region, applied) = (Arc::new(region), ApplyState::FIRST);
         self.put_region(&region);
         state::put_apply_state(&mut self.batch, region.id, applied);
-        let known = AppliedRegion::new(region.clone(), peer_id, applied, TimeStamp::ZERO);
-        self.regions.insert(region.id, Box::new(known));
-        Ok(Applied::of_effect(region.id, peer_id, applied, Effect::Alone { region }))
+        let replica = AppliedRegion::new(region.clone(), peer_id, applied, TimeStamp::ZERO);
+        self.regions.insert(region.id, Box::new(replica));
+        Ok(Applied::from_effect(region.id, peer_id, applied, Effect::Recovered { region }))
     }
 }
 
@@ -223,9 +233,9 @@ fn log_tail(log: &RaftLog, region: RegionId, own: PeerId, applied: u64) -> Resul
 fn removes(entry: &Entry, own: PeerId) -> bool {
     entry.kind == EntryKind::ConfChange
         && ConfChange::decode(&entry.data).is_ok_and(|change| {
-            let goes = |single: &raft::ConfChangeSingle| {
+            let removes_own = |single: &raft::ConfChangeSingle| {
                 single.kind == ConfChangeKind::Remove && single.id == own.0
             };
-            change.changes.iter().any(goes)
+            change.changes.iter().any(removes_own)
         })
 }

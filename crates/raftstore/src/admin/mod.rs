@@ -2,10 +2,12 @@
 //!
 //! 1. **Propose** runs on the leader's `Peer`. It validates the request and appends an entry.
 //! 2. **Apply** runs in every replica's `Applier`. It changes the engine and returns an `Effect`.
-//! 3. **Post-apply** runs in every replica's `Store`. It updates the peers and the region map from the effect.
+//! 3. **Post-apply** runs in every replica's `Store`. It updates the peers and the region map from
+//!    the effect.
 //!
-//! To add a command, encode it in `command.rs` and dispatch its steps from `Store::dispatch`, `Applier::apply_normal` and
-//! `Store::post_apply`. Force leader bypasses Raft, so a local check replaces its propose step.
+//! To add a command, encode it in `command.rs` and dispatch its steps from `Store::dispatch`,
+//! `Applier::apply_normal` and `Store::post_apply`. Force leader bypasses Raft, so a local check
+//! replaces its propose step.
 
 pub(crate) mod compact_log;
 mod conf_change;

@@ -1,4 +1,5 @@
-//! Split: divides a region at one or more keys. The parent keeps its ID and the keys before the first split key.
+//! Split: divides a region at one or more keys. The parent keeps its ID and the keys before the
+//! first split key.
 //!
 //! `store/split_checker.rs` decides when to split, and the scheduler allocates the new IDs.
 
@@ -10,11 +11,11 @@ use types::{
 };
 
 use crate::{
-    apply::{AppliedRegion, Applier, Effect, Machine, Outcome, Task},
+    apply::{AppliedRegion, Applier, Effect, Outcome, StateMachine, Task},
     command::{AdminCommand, Payload, SplitChild},
     error::Result,
     events::Output,
-    known_ids::is_another,
+    known_ids::is_id_collision,
     peer::{Peer, resolved::Progress},
     request::{Admission, Token},
     state::{self, ApplyState, FIRST_INDEX, PeerState},
@@ -30,12 +31,12 @@ impl Peer {
         used_id: Option<RegionId>,
         token: Token,
     ) -> Admission {
-        if let Some(id) = used_id.filter(|_| self.leads() && epoch == self.region.epoch) {
+        if let Some(id) = used_id.filter(|_| self.is_leader() && epoch == self.region.epoch) {
             sometimes!("store: split is rejected because a child's ID is in use");
             let reason = format!("cannot split: new region ID {id} is already in use");
             return Err(self.invalid(&reason).into());
         }
-        self.check_leads_at(epoch)?;
+        self.check_leader_and_epoch(epoch)?;
         if let Some(reason) = split_error(&self.region.range, self.region.peers.len(), &children) {
             return Err(self.invalid(reason).into());
         }
@@ -48,29 +49,29 @@ impl Peer {
     }
 }
 
-impl<M: Machine> Applier<M> {
+impl<M: StateMachine> Applier<M> {
     /// Applies a split. The parent keeps the keys before the first split key. Each child is a new
     /// Raft group with peers on the same stores as the parent.
     pub(crate) fn apply_split(
         &mut self,
-        known: &mut AppliedRegion,
+        replica: &mut AppliedRegion,
         epoch: RegionEpoch,
         children: &[SplitChild],
         effects: &mut Vec<Effect>,
-    ) -> Result<Outcome<M::Answer>> {
-        if epoch != known.region.epoch {
+    ) -> Result<Outcome<M::Response>> {
+        if epoch != replica.region.epoch {
             return Ok(Outcome::EpochNotMatch);
         }
-        let before = known.region.clone();
+        let before = replica.region.clone();
         if let Some(reason) = split_error(&before.range, before.peers.len(), children) {
-            return Ok(Outcome::Refused(reason));
+            return Ok(Outcome::Rejected(reason));
         }
         let regions = split_regions(&before, children);
         let shared: Vec<Arc<Region>> = regions.iter().cloned().map(Arc::new).collect();
-        known.region = shared[0].clone();
+        replica.region = shared[0].clone();
         self.put_region(&shared[0]);
         let store =
-            before.peers.iter().find(|peer| peer.id == known.peer_id).map(|peer| peer.store_id);
+            before.peers.iter().find(|peer| peer.id == replica.peer_id).map(|peer| peer.store_id);
         let snapshot = self.engine.snapshot()?;
         for region in &shared[1..] {
             let Some(own) = store.and_then(|store| region.peer_on(store)) else { continue };
@@ -79,18 +80,18 @@ impl<M: Machine> Applier<M> {
                 // its peer was already destroyed here, because a recreated peer would have lost its
                 // votes and acknowledged entries.
                 let is_taken = found.state == PeerState::Normal
-                    && is_another(&found.region, &region.range.start);
-                if is_taken || found.buries(own.id, own.store_id) {
+                    && is_id_collision(&found.region, &region.range.start);
+                if is_taken || found.is_tombstone_for(own.id, own.store_id) {
                     continue;
                 }
             }
             self.put_region(region);
             state::put_apply_state(&mut self.batch, region.id, ApplyState::FIRST);
-            if known.safe_point != TimeStamp::ZERO {
-                state::put_safe_point(&mut self.batch, region.id, known.safe_point);
+            if replica.safe_point != TimeStamp::ZERO {
+                state::put_safe_point(&mut self.batch, region.id, replica.safe_point);
             }
             let child =
-                AppliedRegion::new(region.clone(), own.id, ApplyState::FIRST, known.safe_point);
+                AppliedRegion::new(region.clone(), own.id, ApplyState::FIRST, replica.safe_point);
             self.regions.insert(region.id, Box::new(child));
         }
         effects.push(Effect::Split { regions: shared });
@@ -112,22 +113,23 @@ impl<A> Store<A> {
         children.iter().map(|child| child.region_id).find(is_known)
     }
 
-    /// Creates the children of an applied split. `regions` starts with the parent, whose resolved timestamp they inherit.
-    /// If the parent leads, the children campaign and the store reports the split.
+    /// Creates the children of an applied split. `regions` starts with the parent, whose resolved
+    /// timestamp they inherit. If the parent leads, the children campaign and the store reports the
+    /// split.
     pub(crate) fn post_apply_split(
         &mut self,
         regions: &[Arc<Region>],
-        leads: bool,
+        is_leader: bool,
         resolved_ts: TimeStamp,
     ) -> Result<()> {
         for child in &regions[1..] {
             self.regions.reserve_unsynced(child.range.clone());
             self.after_sync.push(AfterSync::ReleaseRange(child.range.clone()));
-            self.create_child(child, leads, resolved_ts)?;
+            self.create_child(child, is_leader, resolved_ts)?;
         }
-        if leads {
+        if is_leader {
             let regions = regions.iter().map(|region| Region::clone(region)).collect();
-            self.cx.out.push(Output::WasSplit { regions });
+            self.cx.out.push(Output::ReportSplit { regions });
         }
         Ok(())
     }
@@ -136,19 +138,19 @@ impl<A> Store<A> {
     fn create_child(
         &mut self,
         region: &Arc<Region>,
-        campaigns: bool,
+        should_campaign: bool,
         resolved_ts: TimeStamp,
     ) -> Result<()> {
         let store = self.cx.config.store_id;
         let Some(own) = region.peer_on(store).copied() else { return Ok(()) };
-        let namesake = self.cx.peers.get(&region.id);
-        if namesake.is_some_and(|found| is_another(&found.region, &region.range.start)) {
+        let same_id_peer = self.cx.peers.get(&region.id);
+        if same_id_peer.is_some_and(|found| is_id_collision(&found.region, &region.range.start)) {
             sometimes!("store: split finds a different region with a child's ID");
             let ranges = vec![region.range.clone()];
             self.cx.out.push(Output::Apply(Task::Sweep { ranges }));
             return Ok(());
         }
-        if !self.make_way_for_child(region, own)? {
+        if !self.clear_peer_for_child(region, own)? {
             return Ok(());
         }
         let bounds = self.cx.log.bounds(region.id.0);
@@ -162,27 +164,27 @@ impl<A> Store<A> {
             self.cx.log.append(initial_log(region.id, self.cx.log.state(region.id.0)))?;
         }
         let peer = self.create_peer(own.id, region.clone(), ApplyState::FIRST)?;
-        peer.resolved = Progress::since_split(resolved_ts);
-        if campaigns || region.peers.len() == 1 {
+        peer.resolved = Progress::inherit(resolved_ts);
+        if should_campaign || region.peers.len() == 1 {
             peer.node.campaign();
         }
-        let (known, other): (VecDeque<_>, VecDeque<_>) =
+        let (for_child, other): (VecDeque<_>, VecDeque<_>) =
             self.early_votes.drain(..).partition(|message| message.region_id == region.id);
         self.early_votes = other;
-        for message in known {
+        for message in for_child {
             sometimes!("store: buffered vote request is delivered to a split child");
             self.on_message(message)?;
         }
         Ok(())
     }
 
-    /// Removes a peer that a message created for the child before the split was applied. Returns false, and deletes the
-    /// child's data, if `own` has already been removed from the child.
-    fn make_way_for_child(&mut self, region: &Region, own: Member) -> Result<bool> {
+    /// Removes a peer that a message created for the child before the split was applied. Returns
+    /// false, and deletes the child's data, if `own` has already been removed from the child.
+    fn clear_peer_for_child(&mut self, region: &Region, own: Member) -> Result<bool> {
         // A snapshot may have created the child before the parent applied the split, and that peer
         // may since have been removed.
         let tombstone = state::region_state(&*self.cx.engine.snapshot()?, region.id)?
-            .filter(|found| found.buries(own.id, own.store_id));
+            .filter(|found| found.is_tombstone_for(own.id, own.store_id));
         let mut moved_away = tombstone.is_some();
         if let Some(found) = self.cx.peers.get_mut(&region.id) {
             // A message created this peer before the split was applied. Its votes stay in the log.
@@ -239,7 +241,9 @@ fn split_error(range: &KeyRange, peers: usize, children: &[SplitChild]) -> Optio
     }
     for child in children {
         if child.start <= *before || !range.contains(&child.start) {
-            return Some("cannot split: split keys must be ascending and strictly inside the region");
+            return Some(
+                "cannot split: split keys must be ascending and strictly inside the region",
+            );
         }
         if child.peer_ids.len() != peers {
             return Some("cannot split: each new region must have as many peers as the parent");
@@ -255,7 +259,7 @@ mod tests {
     use crate::command::tests::child;
 
     #[test]
-    fn impossible_splits_are_refused() {
+    fn invalid_splits_are_rejected() {
         let range = KeyRange::new("a", "z");
         assert_eq!(split_error(&range, 2, &[child()]), None);
         for (range, peers, children) in [

@@ -1,6 +1,6 @@
 //! The interface through which a command reads and modifies the engine while it is applied.
 
-use engine::{Engine, Family, WriteBatch};
+use engine::{ColumnFamily, Engine, WriteBatch};
 use types::{Bytes, Cf, Modify, RegionId, TimeStamp};
 
 use super::Written;
@@ -16,7 +16,7 @@ pub struct Changes<'a> {
     applied: ApplyState,
     /// The region's GC safe point. Reads below it may miss garbage-collected versions.
     safe_point: &'a mut TimeStamp,
-    own: Vec<Modify>,
+    pending: Vec<Modify>,
 }
 
 impl std::fmt::Debug for Changes<'_> {
@@ -33,23 +33,23 @@ impl<'a> Changes<'a> {
         applied: ApplyState,
         safe_point: &'a mut TimeStamp,
     ) -> Changes<'a> {
-        Changes { engine, batch, region, applied, safe_point, own: Vec::new() }
+        Changes { engine, batch, region, applied, safe_point, pending: Vec::new() }
     }
 
     /// Returns the value of `key` before this command. The command's own writes are not visible.
     pub fn get(&mut self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, engine::Error> {
         self.flush()?;
-        self.engine.snapshot()?.get(Family::from(cf), key)
+        self.engine.snapshot()?.get(ColumnFamily::from(cf), key)
     }
 
     /// Adds a write to the command.
     pub fn push(&mut self, change: Modify) {
-        self.own.push(change);
+        self.pending.push(change);
     }
 
     /// Returns the writes added so far.
     pub fn pushed(&self) -> &[Modify] {
-        &self.own
+        &self.pending
     }
 
     /// Raises the region's GC safe point, because the command removes versions that reads below
@@ -77,12 +77,12 @@ impl<'a> Changes<'a> {
     /// before the batch that marks the entry as applied. This is safe because a range deletion is
     /// idempotent.
     pub(crate) fn finish(mut self) -> Result<Written, engine::Error> {
-        let own = std::mem::take(&mut self.own);
-        if own.iter().any(|change| matches!(change, Modify::DeleteRange { .. })) {
+        let pending = std::mem::take(&mut self.pending);
+        if pending.iter().any(|change| matches!(change, Modify::DeleteRange { .. })) {
             self.flush()?;
         }
         let mut written = Written::default();
-        for change in own {
+        for change in pending {
             match change {
                 Modify::Put { cf, key, value } => {
                     written += Written { bytes: (key.len() + value.len()) as u64, keys: 1 };
@@ -93,7 +93,7 @@ impl<'a> Changes<'a> {
                     if !self.batch.is_empty() {
                         self.engine.write(std::mem::take(self.batch))?;
                     }
-                    self.engine.delete_range(Family::from(cf), &range)?;
+                    self.engine.delete_range(ColumnFamily::from(cf), &range)?;
                 }
             }
         }

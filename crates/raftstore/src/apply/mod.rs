@@ -16,7 +16,7 @@ mod region;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use engine::{Engine, Family, WriteBatch};
+use engine::{ColumnFamily, Engine, WriteBatch};
 use raft::{ConfChange, Entry, EntryKind};
 use types::{
     Bytes, Cf, KeyRange, PeerId, Region, RegionId, TimeStamp, limits,
@@ -36,9 +36,9 @@ pub(crate) use region::AppliedRegion;
 
 /// The replicated state machine that interprets write commands. `storage` implements it for raw and
 /// transactional commands.
-pub trait Machine: Send {
+pub trait StateMachine: Send {
     /// The result of applying a command.
-    type Answer: fmt::Debug + Send;
+    type Response: fmt::Debug + Send;
 
     /// Applies one command by adding its writes to `changes`. This must be deterministic, because
     /// every replica runs it.
@@ -50,11 +50,11 @@ pub trait Machine: Send {
         &mut self,
         command: &Bytes,
         changes: &mut Changes<'_>,
-    ) -> Result<Self::Answer, engine::Error>;
+    ) -> Result<Self::Response, engine::Error>;
 
     /// Called before a snapshot replaces a region's data. `safe_point` is the snapshot's GC safe
     /// point, below which versions may be missing ([`Changes::raise_safe_point`]).
-    fn installing(&mut self, _safe_point: TimeStamp) {}
+    fn before_install(&mut self, _safe_point: TimeStamp) {}
 }
 
 /// A unit of work for the applier. Tasks run in submission order.
@@ -127,7 +127,7 @@ pub struct Applied<A> {
     /// The apply state after the task.
     pub state: ApplyState,
     /// The results of the entries that may have a pending proposal, in log order.
-    pub answers: Vec<Answered<A>>,
+    pub results: Vec<EntryResult<A>>,
     /// The effects that the store must handle, in order.
     pub effects: Vec<Effect>,
     /// The amount of data written.
@@ -136,14 +136,14 @@ pub struct Applied<A> {
 
 impl<A> Applied<A> {
     /// Returns the result of a task that has one effect and applies no entries.
-    pub(crate) fn of_effect(
+    pub(crate) fn from_effect(
         region_id: RegionId,
         peer_id: PeerId,
         state: ApplyState,
         effect: Effect,
     ) -> Self {
-        let (answers, written) = (Vec::new(), Written::default());
-        Applied { region_id, peer_id, state, answers, effects: vec![effect], written }
+        let (results, written) = (Vec::new(), Written::default());
+        Applied { region_id, peer_id, state, results, effects: vec![effect], written }
     }
 }
 
@@ -165,7 +165,7 @@ impl std::ops::AddAssign for Written {
 
 /// The result of one applied entry.
 #[derive(Debug)]
-pub struct Answered<A> {
+pub struct EntryResult<A> {
     /// The entry's index.
     pub index: u64,
     /// The entry's term.
@@ -184,14 +184,14 @@ pub enum Outcome<A> {
     /// The entry had no effect, because the region epoch changed after it was proposed.
     EpochNotMatch,
     /// The entry had no effect, because it is invalid for the given reason.
-    Refused(&'static str),
+    Rejected(&'static str),
 }
 
 /// A side effect of a task that the store must handle, like TiKV's `ExecResult`.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// A conf change was applied and must be passed to the Raft node.
-    Members {
+    ConfChange {
         /// The conf change, or a no-op change if it was rejected.
         change: ConfChange,
         /// The region after the change.
@@ -216,7 +216,7 @@ pub enum Effect {
     Destroyed,
     /// Force leader or empty region creation has made this store's peer the only member. The store
     /// must now start the peer.
-    Alone {
+    Recovered {
         /// The recovered region.
         region: Arc<Region>,
     },
@@ -237,7 +237,7 @@ impl<M> fmt::Debug for Applier<M> {
     }
 }
 
-impl<M: Machine> Applier<M> {
+impl<M: StateMachine> Applier<M> {
     /// Creates an applier with no registered regions.
     pub fn new(engine: Arc<dyn Engine>, machine: M) -> Applier<M> {
         Applier { engine, machine, regions: BTreeMap::new(), batch: WriteBatch::new() }
@@ -248,7 +248,7 @@ impl<M: Machine> Applier<M> {
     /// # Errors
     /// Returns an error if the engine fails or an entry cannot be decoded. The store must then
     /// stop.
-    pub fn apply(&mut self, tasks: Vec<Task>) -> Result<Vec<Applied<M::Answer>>> {
+    pub fn apply(&mut self, tasks: Vec<Task>) -> Result<Vec<Applied<M::Response>>> {
         let mut results = Vec::with_capacity(tasks.len());
         for task in tasks {
             match task {
@@ -257,11 +257,11 @@ impl<M: Machine> Applier<M> {
                 }
                 Task::Entries { region_id, peer_id, entries } => {
                     // Skip entries for a peer that was destroyed or replaced by a newer peer.
-                    let Some(mut known) = self.regions.remove(&region_id) else { continue };
-                    if known.peer_id == peer_id {
-                        results.push(self.apply_entries(&mut known, entries)?);
+                    let Some(mut replica) = self.regions.remove(&region_id) else { continue };
+                    if replica.peer_id == peer_id {
+                        results.push(self.apply_entries(&mut replica, entries)?);
                     }
-                    self.regions.insert(region_id, known);
+                    self.regions.insert(region_id, replica);
                 }
                 Task::Install { peer_id, region, applied, source } => {
                     results.push(self.install(peer_id, region, applied, source)?);
@@ -291,22 +291,22 @@ impl<M: Machine> Applier<M> {
         let id = region.id;
         // Prefer the safe point in memory, because the state of a new split child may not be in the
         // engine yet.
-        let safe_point = match self.regions.get(&id).filter(|known| known.peer_id == peer_id) {
-            Some(known) => known.safe_point,
+        let safe_point = match self.regions.get(&id).filter(|replica| replica.peer_id == peer_id) {
+            Some(replica) => replica.safe_point,
             None => state::safe_point(&*self.engine.snapshot()?, id)?,
         };
-        let known = AppliedRegion::new(region, peer_id, applied, safe_point);
-        self.regions.insert(id, Box::new(known));
+        let replica = AppliedRegion::new(region, peer_id, applied, safe_point);
+        self.regions.insert(id, Box::new(replica));
         Ok(())
     }
 
     fn apply_entries(
         &mut self,
-        known: &mut AppliedRegion,
+        replica: &mut AppliedRegion,
         entries: Vec<Entry>,
-    ) -> Result<Applied<M::Answer>> {
-        let (region_id, peer_id) = (known.region.id, known.peer_id);
-        let (mut answers, mut effects) = (Vec::new(), Vec::new());
+    ) -> Result<Applied<M::Response>> {
+        let (region_id, peer_id) = (replica.region.id, replica.peer_id);
+        let (mut results, mut effects) = (Vec::new(), Vec::new());
         let mut written = Written::default();
         if mutant!("applied_index_before_its_effects")
             && let Some(last) = entries.last()
@@ -317,65 +317,69 @@ impl<M: Machine> Applier<M> {
         }
         for entry in entries {
             let (index, term) = (entry.index, entry.term);
-            if index <= known.applied.index || known.is_removed {
+            if index <= replica.applied.index || replica.is_removed {
                 continue;
             }
-            assert_eq!(index, known.applied.index + 1, "region {region_id}: committed entries must be contiguous");
+            assert_eq!(
+                index,
+                replica.applied.index + 1,
+                "region {region_id}: committed entries must be contiguous"
+            );
             let outcome = match entry.kind {
                 EntryKind::Normal => {
-                    self.apply_normal(known, &entry, &mut effects, &mut written)?
+                    self.apply_normal(replica, &entry, &mut effects, &mut written)?
                 }
                 EntryKind::ConfChange => {
                     let change = ConfChange::decode(&entry.data)
-                        .map_err(|error| Error::damaged(region_id, error))?;
-                    Some(self.apply_conf_change(known, change, &mut effects)?)
+                        .map_err(|error| Error::corrupt(region_id, error))?;
+                    Some(self.apply_conf_change(replica, change, &mut effects)?)
                 }
             };
-            known.applied = ApplyState { index, term };
+            replica.applied = ApplyState { index, term };
             if let Some(outcome) = outcome {
-                answers.push(Answered { index, term, outcome });
+                results.push(EntryResult { index, term, outcome });
             }
             if limits::WRITE_BATCH_BYTES_MAX < self.batch.bytes() {
-                state::put_apply_state(&mut self.batch, region_id, known.applied);
+                state::put_apply_state(&mut self.batch, region_id, replica.applied);
                 self.flush()?;
             }
         }
-        state::put_apply_state(&mut self.batch, region_id, known.applied);
-        Ok(Applied { region_id, peer_id, state: known.applied, answers, effects, written })
+        state::put_apply_state(&mut self.batch, region_id, replica.applied);
+        Ok(Applied { region_id, peer_id, state: replica.applied, results, effects, written })
     }
 
     fn apply_normal(
         &mut self,
-        known: &mut AppliedRegion,
+        replica: &mut AppliedRegion,
         entry: &Entry,
         effects: &mut Vec<Effect>,
         written: &mut Written,
-    ) -> Result<Option<Outcome<M::Answer>>> {
-        let region_id = known.region.id;
+    ) -> Result<Option<Outcome<M::Response>>> {
+        let region_id = replica.region.id;
         let payload =
-            Payload::decode(&entry.data).map_err(|error| Error::damaged(region_id, error))?;
+            Payload::decode(&entry.data).map_err(|error| Error::corrupt(region_id, error))?;
         match payload {
-            Payload::Nothing => Ok(None),
+            Payload::Noop => Ok(None),
             Payload::Write { version, .. }
-                if version != known.region.epoch.version
+                if version != replica.region.epoch.version
                     && !mutant!("write_applied_after_a_split") =>
             {
                 sometimes!("store: write is rejected at apply time");
                 Ok(Some(Outcome::EpochNotMatch))
             }
             Payload::Write { command, .. } => {
-                let (applied, safe_point) = (known.applied, &mut known.safe_point);
+                let (applied, safe_point) = (replica.applied, &mut replica.safe_point);
                 let (engine, batch) = (&*self.engine, &mut self.batch);
                 let mut changes = Changes::new(engine, batch, region_id, applied, safe_point);
-                let answer = self.machine.apply(&command, &mut changes)?;
+                let response = self.machine.apply(&command, &mut changes)?;
                 *written += changes.finish()?;
-                Ok(Some(Outcome::Written(answer)))
+                Ok(Some(Outcome::Written(response)))
             }
             Payload::Admin { epoch, command } => Ok(Some(match command {
                 AdminCommand::Split { children } => {
-                    self.apply_split(known, epoch, &children, effects)?
+                    self.apply_split(replica, epoch, &children, effects)?
                 }
-                AdminCommand::CompactLog { index } => compact_log::apply(known, index, effects),
+                AdminCommand::CompactLog { index } => compact_log::apply(replica, index, effects),
             })),
         }
     }
@@ -386,11 +390,11 @@ impl<M: Machine> Applier<M> {
         region: Region,
         applied: ApplyState,
         mut source: Box<dyn SnapshotSource>,
-    ) -> Result<Applied<M::Answer>> {
+    ) -> Result<Applied<M::Response>> {
         let (region_id, region) = (region.id, Arc::new(region));
         let safe_point = source.safe_point();
-        self.machine.installing(safe_point);
-        let before = self.regions.remove(&region_id).map(|known| known.region.range.clone());
+        self.machine.before_install(safe_point);
+        let before = self.regions.remove(&region_id).map(|replica| replica.region.range.clone());
         // Clear the old range too, because it may be larger than the snapshot's range.
         for range in before.iter().chain([&region.range]) {
             if !mutant!("snapshot_keeps_old_data") {
@@ -404,7 +408,7 @@ impl<M: Machine> Applier<M> {
         let mut next = source.next()?;
         while let Some((cf, pairs)) = next {
             let (mut pairs, mut end) = (pairs.into_iter(), None);
-            let mut of_family = std::iter::from_fn(|| {
+            let mut cf_pairs = std::iter::from_fn(|| {
                 while end.is_none() {
                     if let Some(pair) = pairs.next() {
                         return Some(pair);
@@ -416,14 +420,14 @@ impl<M: Machine> Applier<M> {
                 }
                 None
             });
-            self.engine.load(cf.into(), &mut of_family)?;
+            self.engine.load(cf.into(), &mut cf_pairs)?;
             next = end.unwrap_or(Ok(None))?;
         }
         self.put_installed(&region, applied, safe_point);
         self.flush()?;
-        let known = AppliedRegion::new(region.clone(), peer_id, applied, safe_point);
-        self.regions.insert(region_id, Box::new(known));
-        Ok(Applied::of_effect(region_id, peer_id, applied, Effect::Installed { region }))
+        let replica = AppliedRegion::new(region.clone(), peer_id, applied, safe_point);
+        self.regions.insert(region_id, Box::new(replica));
+        Ok(Applied::from_effect(region_id, peer_id, applied, Effect::Installed { region }))
     }
 
     pub(crate) fn put_region(&mut self, region: &Region) {
@@ -440,13 +444,13 @@ impl<M: Machine> Applier<M> {
         }
     }
 
-    fn destroy(&mut self, mut region: Region, ranges: &[KeyRange]) -> Result<Applied<M::Answer>> {
+    fn destroy(&mut self, mut region: Region, ranges: &[KeyRange]) -> Result<Applied<M::Response>> {
         let region_id = region.id;
-        let known = self.regions.remove(&region_id);
-        let peer_id = known.as_ref().map_or(PeerId(0), |known| known.peer_id);
+        let replica = self.regions.remove(&region_id);
+        let peer_id = replica.as_ref().map_or(PeerId(0), |replica| replica.peer_id);
         // Prefer the applier's range. The store may not know of a recently applied split, which
         // gave part of the old range to other regions.
-        let own = known.map(|known| [known.region.range.clone()]);
+        let own = replica.map(|replica| [replica.region.range.clone()]);
         let ranges = match &own {
             Some(own) => {
                 region.range = own[0].clone();
@@ -464,7 +468,7 @@ impl<M: Machine> Applier<M> {
         // it.
         state::delete_apply_state(&mut self.batch, region_id);
         state::delete_safe_point(&mut self.batch, region_id);
-        Ok(Applied::of_effect(region_id, peer_id, ApplyState::default(), Effect::Destroyed))
+        Ok(Applied::from_effect(region_id, peer_id, ApplyState::default(), Effect::Destroyed))
     }
 
     fn sweep(&mut self, ranges: &[KeyRange]) -> Result<()> {
@@ -472,9 +476,9 @@ impl<M: Machine> Applier<M> {
         let snapshot = self.engine.snapshot()?;
         for cf in Cf::ALL {
             for range in ranges {
-                if snapshot.iter(Family::from(cf), range)?.seek_to_first()? {
+                if snapshot.iter(ColumnFamily::from(cf), range)?.seek_to_first()? {
                     sometimes!("store: leftover data outside any region is deleted");
-                    self.engine.delete_range(Family::from(cf), range)?;
+                    self.engine.delete_range(ColumnFamily::from(cf), range)?;
                 }
             }
         }
@@ -484,7 +488,7 @@ impl<M: Machine> Applier<M> {
     pub(crate) fn clear(&mut self, range: &KeyRange) -> Result<()> {
         self.flush()?;
         for cf in Cf::ALL {
-            self.engine.delete_range(Family::from(cf), range)?;
+            self.engine.delete_range(ColumnFamily::from(cf), range)?;
         }
         Ok(())
     }

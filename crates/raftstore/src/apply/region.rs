@@ -42,7 +42,7 @@ impl AppliedRegion {
     }
 
     /// Sets the Raft configuration and the region after a conf change.
-    pub(crate) fn change(&mut self, conf: ConfState, region: Arc<Region>) {
+    pub(crate) fn set_conf(&mut self, conf: ConfState, region: Arc<Region>) {
         self.joint = conf.is_joint().then(|| Box::new(conf));
         self.region = region;
     }

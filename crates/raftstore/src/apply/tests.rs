@@ -10,7 +10,7 @@ use raft::{Entry, EntryKind};
 use runtime::{Fs, sim::SimFs};
 use types::{Bytes, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId, TimeStamp};
 
-use super::{Applier, Changes, Machine, Task};
+use super::{Applier, Changes, StateMachine, Task};
 use crate::{
     command::{AdminCommand, Payload, SplitChild},
     snapshot::Snapshots,
@@ -20,10 +20,10 @@ use crate::{
 /// A state machine that treats each command as a new safe point. It records the safe points of
 /// installed snapshots.
 #[derive(Clone, Default)]
-struct Raising(Arc<Mutex<Vec<TimeStamp>>>);
+struct SafePointMachine(Arc<Mutex<Vec<TimeStamp>>>);
 
-impl Machine for Raising {
-    type Answer = ();
+impl StateMachine for SafePointMachine {
+    type Response = ();
 
     fn apply(&mut self, command: &Bytes, changes: &mut Changes<'_>) -> engine::Result<()> {
         let safe_point = command[..].try_into().expect("command should be an 8-byte safe point");
@@ -31,7 +31,7 @@ impl Machine for Raising {
         Ok(())
     }
 
-    fn installing(&mut self, safe_point: TimeStamp) {
+    fn before_install(&mut self, safe_point: TimeStamp) {
         self.0.lock().unwrap().push(safe_point);
     }
 }
@@ -48,7 +48,7 @@ fn region() -> Region {
 }
 
 /// Creates an applier with one registered region, and returns it with its engine.
-fn applier() -> (Applier<Raising>, MemoryEngine) {
+fn applier() -> (Applier<SafePointMachine>, MemoryEngine) {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();
     let state = RegionState { state: PeerState::Normal, region: region() };
@@ -58,8 +58,8 @@ fn applier() -> (Applier<Raising>, MemoryEngine) {
     (restarted(&engine), engine)
 }
 
-fn restarted(engine: &MemoryEngine) -> Applier<Raising> {
-    let mut applier = Applier::new(Arc::new(engine.clone()), Raising::default());
+fn restarted(engine: &MemoryEngine) -> Applier<SafePointMachine> {
+    let mut applier = Applier::new(Arc::new(engine.clone()), SafePointMachine::default());
     let region = state::region_state(&*engine.snapshot().unwrap(), RegionId(1)).unwrap().unwrap();
     let applied = state::apply_state(&*engine.snapshot().unwrap(), RegionId(1)).unwrap().unwrap();
     applier
@@ -77,7 +77,7 @@ fn raise(index: u64, safe_point: u64) -> Entry {
     entry(index, &Payload::Write { version: 1, command })
 }
 
-fn apply(applier: &mut Applier<Raising>, entries: Vec<Entry>) {
+fn apply(applier: &mut Applier<SafePointMachine>, entries: Vec<Entry>) {
     applier.apply(vec![Task::Entries { region_id: RegionId(1), peer_id: OWN, entries }]).unwrap();
 }
 
@@ -86,7 +86,7 @@ fn safe_point(engine: &MemoryEngine, region: u64) -> u64 {
 }
 
 #[test]
-fn a_safe_point_only_grows_also_after_a_start() {
+fn safe_point_is_monotonic_across_restarts() {
     let (mut applier, engine) = applier();
     assert_eq!(safe_point(&engine, 1), 0);
     apply(&mut applier, vec![raise(6, 20), raise(7, 10)]);
@@ -99,7 +99,7 @@ fn a_safe_point_only_grows_also_after_a_start() {
 }
 
 #[test]
-fn the_regions_that_a_split_makes_have_the_safe_point_of_theirs() {
+fn split_children_inherit_safe_point() {
     let (mut applier, engine) = applier();
     let child = SplitChild {
         start: Bytes::from_static(b"m"),
@@ -117,24 +117,25 @@ fn the_regions_that_a_split_makes_have_the_safe_point_of_theirs() {
 }
 
 #[test]
-fn a_snapshot_brings_its_safe_point_and_says_so_before_its_data() {
+fn snapshot_install_restores_and_reports_safe_point() {
     let (mut sender, engine) = applier();
     apply(&mut sender, vec![raise(6, 20)]);
     let fs = SimFs::new();
     fs.create_dir_all(Path::new("/store")).unwrap();
     let snapshots = Snapshots::open(Arc::new(fs.clone()), Path::new("/store/snapshots")).unwrap();
-    let made = snapshots.make(&engine, RegionId(1)).unwrap().unwrap();
-    let bytes = fs.read(&snapshots.made(RegionId(1), made.applied)).unwrap().unwrap();
-    fs.replace(&snapshots.received(RegionId(1), made.applied), &bytes).unwrap();
-    let found = snapshots.find_received(RegionId(1), made.applied).unwrap();
-    assert_eq!(found, Some(made.clone()));
+    let generated = snapshots.generate(&engine, RegionId(1)).unwrap().unwrap();
+    let bytes =
+        fs.read(&snapshots.generated_path(RegionId(1), generated.applied)).unwrap().unwrap();
+    fs.replace(&snapshots.received_path(RegionId(1), generated.applied), &bytes).unwrap();
+    let found = snapshots.find_received(RegionId(1), generated.applied).unwrap();
+    assert_eq!(found, Some(generated.clone()));
 
     let engine = MemoryEngine::new();
-    let machine = Raising::default();
+    let machine = SafePointMachine::default();
     let installed = machine.clone();
     let mut receiver = Applier::new(Arc::new(engine.clone()), machine);
-    let source = snapshots.source(&made).unwrap();
-    let (region, applied) = (made.region, made.applied);
+    let source = snapshots.source(&generated).unwrap();
+    let (region, applied) = (generated.region, generated.applied);
     receiver.apply(vec![Task::Install { peer_id: OWN, region, applied, source }]).unwrap();
     assert_eq!(safe_point(&engine, 1), 20);
     assert_eq!(*installed.0.lock().unwrap(), [TimeStamp(20)]);

@@ -53,18 +53,19 @@ impl Peer {
 /// Returns the pending peers, which need a snapshot or lag far behind the leader.
 fn pending<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = PeerId> + 'a {
     let (first, last) = (peer.node.first_index(), peer.node.last_index());
-    let far = config.log_gc_entries;
-    let lacks = move |member: &raft::PeerStatus| {
+    let max_lag = config.log_gc_entries;
+    let is_pending = move |member: &raft::PeerStatus| {
         member.kind == raft::ProgressKind::Snapshot
             || member.matched + 1 < first
-            || member.matched.saturating_add(far) < last
+            || member.matched.saturating_add(max_lag) < last
     };
-    peer.node.peers().filter(lacks).map(|member| PeerId(member.id))
+    peer.node.peers().filter(is_pending).map(|member| PeerId(member.id))
 }
 
 /// Returns the down peers, each with the number of ticks since its last response.
 fn down<'a>(config: &StoreConfig, peer: &'a Peer) -> impl Iterator<Item = (PeerId, u64)> + 'a {
     let timeout = config.down_ticks;
-    let silent = peer.node.peers().filter(move |member| timeout <= member.silent_ticks);
-    silent.map(|member| (PeerId(member.id), member.silent_ticks))
+    let unresponsive =
+        peer.node.peers().filter(move |member| timeout <= member.ticks_since_contact);
+    unresponsive.map(|member| (PeerId(member.id), member.ticks_since_contact))
 }

@@ -23,7 +23,8 @@ pub(crate) struct Hibernation {
     /// Whether the peer woke since the last shrink check.
     has_woken: bool,
     is_shrink_scheduled: bool,
-    /// The tick at which the peer hibernated, or at which the leader's store last confirmed the peer's term.
+    /// The tick at which the peer hibernated, or at which the leader's store last confirmed the
+    /// peer's term.
     confirmed_at: u64,
 }
 

@@ -5,7 +5,8 @@ use crate::snapshot::Descriptor;
 /// The lifecycle state of a peer.
 #[derive(Debug)]
 pub(crate) enum Lifecycle {
-    /// A Raft message created the peer. It can vote, but it has no range, members or data until a snapshot arrives.
+    /// A Raft message created the peer. It can vote, but it has no range, members or data until a
+    /// snapshot arrives.
     Uninitialized,
     /// A snapshot is replacing the peer's data. The peer serves no reads until the installation
     /// finishes.

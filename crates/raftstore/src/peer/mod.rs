@@ -1,7 +1,7 @@
 //! One replica of a region: its Raft node and the requests that wait on it.
 //!
-//! `propose.rs` and `read_queue.rs` admit requests, and `ready.rs` handles Raft's output. A peer knows nothing of the other
-//! peers on its store. It communicates only by pushing [`Output`]s.
+//! `propose.rs` and `read_queue.rs` admit requests, and `ready.rs` handles Raft's output. A peer
+//! knows nothing of the other peers on its store. It communicates only by pushing [`Output`]s.
 
 mod heartbeat;
 mod hibernation;
@@ -142,7 +142,7 @@ impl Peer {
         self.region.id
     }
 
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.node.role().role == RoleKind::Leader
     }
 
@@ -164,7 +164,7 @@ impl Peer {
             && self.reads.is_empty()
             && !self.snapshot_sender.is_generating()
             && !self.node.storage().has_snapshot()
-            && !self.node.is_changing()
+            && !self.node.needs_ticks()
             && !self.node.has_ready()
     }
 
@@ -197,7 +197,8 @@ impl Peer {
     pub(crate) fn abort_requests<A>(&mut self, out: &mut Vec<Output<A>>) {
         let region = self.region_id();
         for token in std::mem::take(&mut self.proposals).into_values() {
-            let reason = format!("the peer of region {region} was stopped before the proposal was applied");
+            let reason =
+                format!("the peer of region {region} was stopped before the proposal was applied");
             sometimes!("store: write is undetermined because its peer was stopped");
             let error = if mutant!("unknown_outcome_is_refused") {
                 RegionError::RegionNotFound { region }
@@ -218,11 +219,11 @@ mod tests {
     /// is mostly two copies of the region's range and members, plus a leader's progress for each
     /// member (112 bytes).
     #[test]
-    fn an_idle_peer_is_small() {
+    fn idle_peer_stays_within_size_limit() {
         let bytes = size_of::<Peer>();
         println!("{bytes} bytes");
         // With debug assertions, the Raft node keeps extra state for its invariant checks.
-        let most = if cfg!(debug_assertions) { 1344 } else { 1280 };
-        assert!(bytes <= most, "{bytes} bytes");
+        let max_bytes = if cfg!(debug_assertions) { 1344 } else { 1280 };
+        assert!(bytes <= max_bytes, "{bytes} bytes");
     }
 }

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The retry delay suggested in a `ServerIsBusy` error.
-const BUSY: Duration = Duration::from_millis(50);
+const BUSY_RETRY_AFTER: Duration = Duration::from_millis(50);
 
 impl Peer {
     /// Proposes a write whose keys range from `first` to `last`. If `term` is set, the peer must be
@@ -25,7 +25,7 @@ impl Peer {
         command: Bytes,
         token: Token,
     ) -> Admission {
-        self.check_leads()?;
+        self.check_leader()?;
         if term.is_some_and(|term| term != self.node.term()) {
             return Err(self.not_leader().into());
         }
@@ -45,7 +45,7 @@ impl Peer {
 
     /// Starts a leader transfer to the peer `to`.
     pub(crate) fn transfer_leader(&mut self, to: PeerId) -> Admission {
-        self.check_leads()?;
+        self.check_leader()?;
         self.node.transfer_leader(to.0).map_err(|error| match error {
             TransferError::NoLeader => self.not_leader().into(),
             TransferError::NotVoter { .. } => {
@@ -55,14 +55,15 @@ impl Peer {
     }
 
     /// Starts a leader transfer to any suitable voter that is not on one of the `stopping` stores.
-    pub(crate) fn hand_over(&mut self, stopping: &[StoreId]) {
-        let stops = |member: &&Member| stopping.contains(&member.store_id);
-        let except = self.region.peers.iter().filter(stops).map(|member| member.id.0).collect();
-        self.node.hand_over(except);
+    pub(crate) fn transfer_leader_away(&mut self, stopping: &[StoreId]) {
+        let is_stopping = |member: &&Member| stopping.contains(&member.store_id);
+        let except =
+            self.region.peers.iter().filter(is_stopping).map(|member| member.id.0).collect();
+        self.node.transfer_leader_to_any(except);
     }
 
-    pub(crate) fn check_leads(&self) -> Admission {
-        if self.leads() && !self.lifecycle.is_removed() {
+    pub(crate) fn check_leader(&self) -> Admission {
+        if self.is_leader() && !self.lifecycle.is_removed() {
             Ok(())
         } else {
             Err(self.not_leader().into())
@@ -70,8 +71,8 @@ impl Peer {
     }
 
     /// Checks that the peer is the leader and that `epoch` matches the region's epoch exactly.
-    pub(crate) fn check_leads_at(&self, epoch: RegionEpoch) -> Admission {
-        self.check_leads()?;
+    pub(crate) fn check_leader_and_epoch(&self, epoch: RegionEpoch) -> Admission {
+        self.check_leader()?;
         if epoch == self.region.epoch { Ok(()) } else { Err(Rejection::StaleEpoch) }
     }
 
@@ -96,9 +97,7 @@ impl Peer {
             }
             // The transfer ends soon, so the client should look up the leader and retry.
             ProposeError::TransferInProgress => self.not_leader().into(),
-            ProposeError::Busy { .. } => {
-                self.busy("too many uncommitted proposals").into()
-            }
+            ProposeError::Busy { .. } => self.busy("too many uncommitted proposals").into(),
             ProposeError::ConfChangePending => {
                 self.busy("another conf change is in progress").into()
             }
@@ -117,6 +116,6 @@ impl Peer {
 
     pub(crate) fn busy(&self, reason: &str) -> RegionError {
         let reason = format!("region {}: {reason}", self.region_id());
-        RegionError::ServerIsBusy { reason, retry_after: BUSY }
+        RegionError::ServerIsBusy { reason, retry_after: BUSY_RETRY_AFTER }
     }
 }

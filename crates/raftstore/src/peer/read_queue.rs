@@ -1,4 +1,5 @@
-//! ReadIndex reads. A read waits for Raft to confirm a read index, and then for the peer to apply that index.
+//! ReadIndex reads. A read waits for Raft to confirm a read index, and then for the peer to apply
+//! that index.
 
 use std::collections::BTreeMap;
 
@@ -58,7 +59,7 @@ impl Peer {
     /// set.
     pub(crate) fn read(&mut self, version: u64, token: Token, replica_read: bool) -> Admission {
         if !replica_read {
-            self.check_leads()?;
+            self.check_leader()?;
         }
         if version != self.region.epoch.version {
             return Err(Rejection::StaleEpoch);
@@ -137,7 +138,7 @@ impl Peer {
                 out.push(Output::Reply { token: read.token, result: Err(self.not_leader()) });
             }
         }
-        if !self.leads() {
+        if !self.is_leader() {
             for read in std::mem::take(&mut self.reads.deferred) {
                 out.push(Output::Reply { token: read.token, result: Err(self.not_leader()) });
             }

@@ -9,7 +9,7 @@ use types::{
 
 use super::Peer;
 use crate::{
-    apply::{Answered, Applied, Outcome, Task},
+    apply::{Applied, EntryResult, Outcome, Task},
     error::{Error, Result},
     events::Output,
     log_storage::to_log,
@@ -71,15 +71,15 @@ impl Peer {
             messages_after_persist,
             committed,
             reads,
-            reads_refused,
+            reads_rejected: reads_refused,
             role: _,
         } = self.node.ready();
         let snapshot = match snapshot {
             Some(snapshot) => {
                 let descriptor = Descriptor::decode(&snapshot.data)
-                    .map_err(|error| Error::damaged(region, error))?;
+                    .map_err(|error| Error::corrupt(region, error))?;
                 if descriptor.applied.index != snapshot.meta.index {
-                    return Err(Error::damaged(region, DecodeError::Invalid("snapshot index")));
+                    return Err(Error::corrupt(region, DecodeError::Invalid("snapshot index")));
                 }
                 batch.reset(region.0, snapshot.meta.index, snapshot.meta.term);
                 let descriptor = Box::new(descriptor);
@@ -154,13 +154,13 @@ impl Peer {
     /// Responds to the proposals for the applied entries, and advances Raft's applied index. The
     /// store must handle the effects first.
     pub(crate) fn on_applied<A>(&mut self, applied: Applied<A>, out: &mut Vec<Output<A>>) {
-        let Applied { state, answers, .. } = applied;
+        let Applied { state, results, .. } = applied;
         self.applied = state;
-        if let Some(ts) = self.resolved.reach(state.index) {
+        if let Some(ts) = self.resolved.advance(state.index) {
             out.push(Output::Resolved { regions: vec![(self.region_id(), ts)] });
         }
-        for answered in answers {
-            self.answer(answered, out);
+        for entry_result in results {
+            self.respond(entry_result, out);
         }
         // Any remaining proposal up to this index was either overwritten by another entry or
         // covered by a snapshot. An overwritten proposal definitely failed. With a snapshot, the
@@ -187,18 +187,18 @@ impl Peer {
         Some((index, term, token))
     }
 
-    fn answer<A>(&mut self, answered: Answered<A>, out: &mut Vec<Output<A>>) {
-        let Answered { index, term, outcome } = answered;
+    fn respond<A>(&mut self, entry_result: EntryResult<A>, out: &mut Vec<Output<A>>) {
+        let EntryResult { index, term, outcome } = entry_result;
         let mut outcome = Some(outcome);
-        while let Some((proposed_at, proposed_in, token)) = self.pop_proposal(index) {
-            let is_it = (proposed_at, proposed_in) == (index, term);
-            let result = match outcome.take_if(|_| is_it) {
+        while let Some((proposed_index, proposed_term, token)) = self.pop_proposal(index) {
+            let is_match = (proposed_index, proposed_term) == (index, term);
+            let result = match outcome.take_if(|_| is_match) {
                 // A different entry was committed at this index, so the proposal failed.
                 None => Err(self.not_leader()),
                 Some(Outcome::Written(answer)) => Ok(Response::Written(answer)),
                 Some(Outcome::Changed(regions)) => Ok(Response::Changed(regions)),
                 Some(Outcome::EpochNotMatch) => Err(self.epoch_not_match()),
-                Some(Outcome::Refused(reason)) => Err(self.invalid(reason)),
+                Some(Outcome::Rejected(reason)) => Err(self.invalid(reason)),
             };
             out.push(Output::Reply { token, result });
         }

@@ -17,7 +17,7 @@ pub(crate) struct Progress {
 impl Progress {
     /// Creates the state of a split child. The parent's resolved timestamp is valid for any part of
     /// its range.
-    pub(crate) fn since_split(ts: TimeStamp) -> Progress {
+    pub(crate) fn inherit(ts: TimeStamp) -> Progress {
         Progress { ts, ..Progress::default() }
     }
 
@@ -28,17 +28,17 @@ impl Progress {
 
     /// Records that `ts` is resolved once `index` is applied. Returns the new resolved timestamp if
     /// it advanced.
-    pub(crate) fn learn(&mut self, index: u64, ts: TimeStamp, applied: u64) -> Option<TimeStamp> {
+    pub(crate) fn record(&mut self, index: u64, ts: TimeStamp, applied: u64) -> Option<TimeStamp> {
         match self.next {
             None => self.next = Some((index, ts)),
             Some(_) => self.newest = Some((index, ts)),
         }
-        self.reach(applied)
+        self.advance(applied)
     }
 
     /// Activates the pending updates up to the index `applied`. Returns the new resolved timestamp
     /// if it advanced.
-    pub(crate) fn reach(&mut self, applied: u64) -> Option<TimeStamp> {
+    pub(crate) fn advance(&mut self, applied: u64) -> Option<TimeStamp> {
         let before = self.ts;
         while let Some((index, ts)) = self.next
             && (index <= applied || mutant!("resolved_before_it_is_applied"))
@@ -55,28 +55,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timestamp_holds_when_its_index_is_applied() {
+    fn resolved_ts_advances_when_index_is_applied() {
         let mut progress = Progress::default();
-        assert_eq!(progress.learn(7, TimeStamp(10), 5), None);
-        assert_eq!(progress.reach(6), None);
-        assert_eq!(progress.reach(7), Some(TimeStamp(10)));
-        assert_eq!(progress.reach(8), None);
-        assert_eq!(progress.learn(8, TimeStamp(11), 8), Some(TimeStamp(11)));
+        assert_eq!(progress.record(7, TimeStamp(10), 5), None);
+        assert_eq!(progress.advance(6), None);
+        assert_eq!(progress.advance(7), Some(TimeStamp(10)));
+        assert_eq!(progress.advance(8), None);
+        assert_eq!(progress.record(8, TimeStamp(11), 8), Some(TimeStamp(11)));
     }
 
     #[test]
-    fn who_is_always_behind_gets_on_nevertheless() {
+    fn lagging_peer_still_advances() {
         let mut progress = Progress::default();
-        let steps = (2..100).map(|now| progress.learn(10 * now, TimeStamp(now), 10 * now - 15));
+        let steps = (2..100).map(|now| progress.record(10 * now, TimeStamp(now), 10 * now - 15));
         assert!(10 < steps.flatten().count());
     }
 
     #[test]
-    fn it_never_goes_back() {
+    fn resolved_ts_never_decreases() {
         let mut progress = Progress::default();
-        progress.learn(1, TimeStamp(10), 1);
+        progress.record(1, TimeStamp(10), 1);
         // An old lock can yield a timestamp below the one that the region has already reached.
-        assert_eq!(progress.learn(2, TimeStamp(5), 2), None);
+        assert_eq!(progress.record(2, TimeStamp(5), 2), None);
         assert_eq!(progress.ts(), TimeStamp(10));
     }
 }

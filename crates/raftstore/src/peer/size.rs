@@ -4,12 +4,12 @@ use std::mem;
 
 use crate::{
     apply::Written,
-    split_check::{SplitAim, SplitCheck, SplitLimits},
+    split_check::{SplitCheck, SplitCheckKind, SplitLimits},
 };
 
 /// A region is checked again once its writes reach the target split size or key count divided by
 /// this value.
-const GROWTH_SHARE: u64 = 8;
+const GROWTH_DIVISOR: u64 = 8;
 
 /// The result of a region's last split check, and the writes since.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub(crate) struct ApproximateSize {
     /// Whether the last check found the region within the limits.
     is_within_limits: bool,
     /// The kind of the split check in progress, if any.
-    checking: Option<SplitAim>,
+    checking: Option<SplitCheckKind>,
     /// Whether a request to split the region in half waits for a check.
     pub(crate) wants_half: bool,
 }
@@ -35,8 +35,8 @@ impl ApproximateSize {
     /// Returns whether the region may have outgrown the limits.
     pub(crate) fn is_due(&self, limits: &SplitLimits) -> bool {
         !self.is_within_limits
-            || limits.split_bytes / GROWTH_SHARE <= self.written.bytes
-            || limits.split_keys / GROWTH_SHARE <= self.written.keys
+            || limits.split_bytes / GROWTH_DIVISOR <= self.written.bytes
+            || limits.split_keys / GROWTH_DIVISOR <= self.written.keys
     }
 
     /// Discards the estimate after a split or a snapshot.
@@ -45,20 +45,20 @@ impl ApproximateSize {
     }
 
     /// Starts a check if one is needed and none is in progress.
-    pub(crate) fn start_check(&mut self, limits: &SplitLimits) -> Option<SplitAim> {
+    pub(crate) fn start_check(&mut self, limits: &SplitLimits) -> Option<SplitCheckKind> {
         if self.checking.is_some() {
             return None;
         }
         if mem::take(&mut self.wants_half) {
-            self.checking = Some(SplitAim::Half);
+            self.checking = Some(SplitCheckKind::Half);
         } else if self.is_due(limits) {
-            (self.checking, self.written) = (Some(SplitAim::Limits), Written::default());
+            (self.checking, self.written) = (Some(SplitCheckKind::Limits), Written::default());
         }
         self.checking
     }
 
     /// Ends the check in progress and returns its kind.
-    pub(crate) fn finish_check(&mut self) -> Option<SplitAim> {
+    pub(crate) fn finish_check(&mut self) -> Option<SplitCheckKind> {
         self.checking.take()
     }
 

@@ -5,7 +5,8 @@ use raft::ProgressKind;
 use super::Peer;
 use crate::{events::Output, snapshot::Descriptor, state::ApplyState};
 
-/// The state of a peer's outgoing snapshot. The snapshot itself is cached in the peer's `LogStorage`.
+/// The state of a peer's outgoing snapshot. The snapshot itself is cached in the peer's
+/// `LogStorage`.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotSender {
     is_generating: bool,
@@ -24,11 +25,11 @@ impl SnapshotSender {
 impl Peer {
     /// Returns whether the store must generate a snapshot because Raft has requested one.
     pub(crate) fn start_snapshot(&mut self, now: u64) -> bool {
-        let is_wanted = self.node.storage().take_wanted().is_some();
+        let is_requested = self.node.storage().take_requested_index().is_some();
         let sender = &mut self.snapshot_sender;
         // A removed peer cannot generate a snapshot, because its region state is a tombstone. The
         // next leader generates it.
-        let starts = is_wanted
+        let starts = is_requested
             && !sender.is_generating
             && !self.lifecycle.is_removed()
             && sender.retry_at <= now;
@@ -39,30 +40,33 @@ impl Peer {
     /// Caches a generated snapshot, unless it is already stale. Returns whether Raft can send it.
     pub(crate) fn finish_snapshot<A>(
         &mut self,
-        made: Option<Descriptor>,
+        generated: Option<Descriptor>,
         now: u64,
         backoff: u64,
         out: &mut Vec<Output<A>>,
     ) -> bool {
         let was_generating = std::mem::take(&mut self.snapshot_sender.is_generating);
-        let Some(made) = made.as_ref().filter(|_| was_generating) else {
+        let Some(generated) = generated.as_ref().filter(|_| was_generating) else {
             self.snapshot_sender.retry_at = now + backoff;
-            self.delete_snapshot_file(made.map(|made| made.applied), out);
+            self.delete_snapshot_file(generated.map(|generated| generated.applied), out);
             return false;
         };
-        let (own, epoch) = (self.region.epoch, made.region.epoch);
+        let (own, epoch) = (self.region.epoch, generated.region.epoch);
         let is_usable =
-            own.conf_ver <= epoch.conf_ver && own.version <= epoch.version && self.leads();
+            own.conf_ver <= epoch.conf_ver && own.version <= epoch.version && self.is_leader();
         let storage = self.node.storage();
-        let previous =
-            if is_usable { storage.keep_snapshot(made.to_raft()) } else { storage.drop_snapshot() };
+        let previous = if is_usable {
+            storage.cache_snapshot(generated.to_raft())
+        } else {
+            storage.drop_snapshot()
+        };
         // Two snapshots at the same index share a file.
-        self.delete_snapshot_file(previous.filter(|previous| *previous != made.applied), out);
+        self.delete_snapshot_file(previous.filter(|previous| *previous != generated.applied), out);
         if is_usable {
             self.snapshot_sender.used_at = now;
-            self.node.snapshot_made();
+            self.node.report_snapshot_generated();
         } else {
-            self.delete_snapshot_file(Some(made.applied), out);
+            self.delete_snapshot_file(Some(generated.applied), out);
         }
         is_usable
     }
@@ -84,6 +88,9 @@ impl Peer {
     }
 
     fn delete_snapshot_file<A>(&self, at: Option<ApplyState>, out: &mut Vec<Output<A>>) {
-        out.extend(at.map(|applied| Output::ForgetMade { region_id: self.region_id(), applied }));
+        out.extend(at.map(|applied| Output::DeleteGeneratedSnapshot {
+            region_id: self.region_id(),
+            applied,
+        }));
     }
 }

@@ -40,7 +40,7 @@ pub struct PeerView {
     /// The term in which this peer leads. It is set once the peer has applied an entry of that
     /// term, and thus all entries of earlier terms. A caller that derives a write from the applied
     /// state must propose it for this term.
-    pub leads_in: Option<u64>,
+    pub leader_term: Option<u64>,
     /// The number of snapshots installed since the store started. It is `None` during an
     /// installation, when the engine holds partial data.
     pub installs: Option<u32>,
@@ -51,7 +51,7 @@ pub struct PeerView {
 
 impl PeerView {
     /// Returns whether the peer believes that it is the leader.
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.leader.is_some_and(|leader| leader.id == self.peer_id)
     }
 }
@@ -66,7 +66,7 @@ pub enum Lease {
     /// start of this store tick.
     Since(u64),
     /// The peer is the only voter, so the lease lasts until the view changes.
-    Alone,
+    SoleVoter,
 }
 
 /// Tracks the last published view, in order to detect changes.
@@ -83,15 +83,15 @@ struct Summary {
     epoch: RegionEpoch,
     leader: Option<Member>,
     term: u64,
-    leads: bool,
+    is_leader: bool,
     installs: Option<u32>,
     lease: Lease,
 }
 
 impl Summary {
     /// Returns the term if the peer is the leader and has applied an entry of that term.
-    fn leads_in(&self) -> Option<u64> {
-        self.leads.then_some(self.term)
+    fn leader_term(&self) -> Option<u64> {
+        self.is_leader.then_some(self.term)
     }
 }
 
@@ -106,14 +106,14 @@ impl Peer {
             epoch: self.region.epoch,
             leader: self.find(self.node.role().leader),
             term: self.node.term(),
-            leads: self.is_up_to_date(),
+            is_leader: self.is_up_to_date(),
             installs: self.lifecycle.installing().is_none().then_some(self.installs),
             lease,
         };
         if summary == self.published.summary {
             return;
         }
-        if summary.leads_in() != self.published.summary.leads_in() {
+        if summary.leader_term() != self.published.summary.leader_term() {
             self.published.led_since = ticks;
         }
         // If only the lease has changed, publish just the lease.
@@ -125,7 +125,7 @@ impl Peer {
                 peer_id: self.id,
                 leader: summary.leader,
                 lease,
-                leads_in: summary.leads_in(),
+                leader_term: summary.leader_term(),
                 installs: summary.installs,
                 resolved_ts: self.resolved.ts(),
             };
@@ -137,34 +137,34 @@ impl Peer {
     /// Returns whether the peer has been the leader since before the tick `since`, with all entries
     /// of earlier terms applied.
     pub(crate) fn has_led_since(&self, since: u64) -> bool {
-        self.check_leads().is_ok()
-            && self.published.summary.leads_in() == Some(self.node.term())
+        self.check_leader().is_ok()
+            && self.published.summary.leader_term() == Some(self.node.term())
             && self.published.led_since < since
     }
 
     /// Returns whether the peer is the leader and has applied an entry of its term.
     fn is_up_to_date(&self) -> bool {
-        let leads = self.leads() && self.lifecycle.is_active();
-        leads && self.applied.term == self.node.term()
+        let is_leader = self.is_leader() && self.lifecycle.is_active();
+        is_leader && self.applied.term == self.node.term()
     }
 
     fn lease(&self, ticks: u64) -> Lease {
         let is_behind = self.applied.term != self.node.term()
             || self.applied.index < self.proposed_admin.split_index;
         // A follower may have served committed entries that this leader has not applied yet.
-        let shows_less = self.node.serves_followers()
+        let may_trail_followers = self.node.serves_followers()
             && self.applied.index < self.node.committed()
             && !mutant!("lease_behind_followers");
-        if shows_less {
+        if may_trail_followers {
             sometimes!("store: lease is suspended because followers may have applied more");
         }
-        if is_behind || shows_less || !self.lifecycle.is_active() {
+        if is_behind || may_trail_followers || !self.lifecycle.is_active() {
             return Lease::None;
         }
         match self.node.lease() {
             CoreLease::None => Lease::None,
             CoreLease::Ticks(ago) => Lease::Since(ticks.saturating_sub(ago)),
-            CoreLease::Alone => Lease::Alone,
+            CoreLease::SoleVoter => Lease::SoleVoter,
         }
     }
 }

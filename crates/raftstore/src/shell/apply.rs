@@ -8,9 +8,9 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use runtime::Clock;
 use types::{Histogram, PeerId};
 
-use super::inbox::{Inbox, Mail};
+use super::inbox::{Inbox, InboxItem};
 use crate::{
-    apply::{Applied, Applier, Machine, Task},
+    apply::{Applied, Applier, StateMachine, Task},
     error::Result,
     snapshot::{Descriptor, Snapshots},
     store::Input,
@@ -60,40 +60,40 @@ pub(super) fn is_short(work: &[Work]) -> bool {
 }
 
 #[derive(Debug, Default)]
-struct Asked {
+struct WorkQueue {
     work: Vec<Work>,
-    end: bool,
+    stop: bool,
 }
 
 /// The applier and its work queue.
 #[derive(Debug)]
-pub(super) struct ApplyWorker<M: Machine> {
+pub(super) struct ApplyWorker<M: StateMachine> {
     applier: Mutex<Applier<M>>,
     snapshots: Snapshots,
-    asked: Mutex<Asked>,
-    bell: Condvar,
+    queue: Mutex<WorkQueue>,
+    condvar: Condvar,
     clock: Arc<dyn Clock>,
-    took: Arc<Mutex<Histogram<24>>>,
+    durations: Arc<Mutex<Histogram<24>>>,
 }
 
-impl<M: Machine> ApplyWorker<M> {
+impl<M: StateMachine> ApplyWorker<M> {
     pub(super) fn new(
         applier: Applier<M>,
         snapshots: Snapshots,
         clock: Arc<dyn Clock>,
     ) -> ApplyWorker<M> {
-        let (asked, bell, took) = (Mutex::default(), Condvar::new(), Arc::default());
-        ApplyWorker { applier: Mutex::new(applier), snapshots, asked, bell, clock, took }
+        let (queue, condvar, durations) = (Mutex::default(), Condvar::new(), Arc::default());
+        ApplyWorker { applier: Mutex::new(applier), snapshots, queue, condvar, clock, durations }
     }
 
     /// Returns the shared histogram of apply durations, in microseconds.
-    pub(super) fn took(&self) -> Arc<Mutex<Histogram<24>>> {
-        Arc::clone(&self.took)
+    pub(super) fn durations(&self) -> Arc<Mutex<Histogram<24>>> {
+        Arc::clone(&self.durations)
     }
 
     /// Applies `work` on the calling thread. The caller must ensure that no other thread is
     /// applying.
-    pub(super) fn apply(&self, work: Vec<Work>) -> Result<Vec<Applied<M::Answer>>> {
+    pub(super) fn apply(&self, work: Vec<Work>) -> Result<Vec<Applied<M::Response>>> {
         let task = |work| match work {
             Work::Task(task) => Ok(task),
             Work::Install { peer_id, descriptor } => {
@@ -102,46 +102,46 @@ impl<M: Machine> ApplyWorker<M> {
                 Ok(Task::Install { peer_id, region, applied, source })
             }
         };
-        let began = self.clock.monotonic();
+        let start = self.clock.monotonic();
         let tasks = work.into_iter().map(task).collect::<Result<Vec<Task>>>()?;
         let applied = self.applier.lock().unwrap_or_else(PoisonError::into_inner).apply(tasks);
-        let took = self.clock.monotonic().saturating_sub(began);
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        self.took.lock().unwrap_or_else(PoisonError::into_inner).add(micros);
+        let elapsed = self.clock.monotonic().saturating_sub(start);
+        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
+        self.durations.lock().unwrap_or_else(PoisonError::into_inner).add(micros);
         applied
     }
 
     /// Queues `work` for the apply thread, which delivers one [`Input::Applied`] for each batch
     /// that it dequeues.
-    pub(super) fn ask(&self, work: Vec<Work>) {
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        asked.work.extend(work);
-        drop(asked);
-        self.bell.notify_one();
+    pub(super) fn submit(&self, work: Vec<Work>) {
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        queue.work.extend(work);
+        drop(queue);
+        self.condvar.notify_one();
     }
 
-    pub(super) fn end(&self) {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).end = true;
-        self.bell.notify_one();
+    pub(super) fn stop(&self) {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner).stop = true;
+        self.condvar.notify_one();
     }
 
     /// Runs the apply thread until it is stopped or fails.
-    pub(super) fn run<W>(&self, inbox: &Arc<Inbox<M::Answer, W>>) {
+    pub(super) fn run<W>(&self, inbox: &Arc<Inbox<M::Response, W>>) {
         loop {
             let work = {
-                let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-                while asked.work.is_empty() && !asked.end {
-                    asked = self.bell.wait(asked).unwrap_or_else(PoisonError::into_inner);
+                let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+                while queue.work.is_empty() && !queue.stop {
+                    queue = self.condvar.wait(queue).unwrap_or_else(PoisonError::into_inner);
                 }
-                if asked.end {
+                if queue.stop {
                     return;
                 }
-                std::mem::take(&mut asked.work)
+                std::mem::take(&mut queue.work)
             };
-            let pieces = work.len();
+            let count = work.len();
             match self.apply(work) {
                 Ok(applied) => {
-                    inbox.done(Mail::Applied { applied: Input::Applied(applied), pieces })
+                    inbox.done(InboxItem::Applied { applied: Input::Applied(applied), count })
                 }
                 Err(error) => {
                     inbox.fail(error);

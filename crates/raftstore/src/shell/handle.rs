@@ -9,9 +9,9 @@ use types::{Histogram, KeyRange, PeerId, Region, RegionEpoch, RegionId, StoreId,
 
 use super::{
     Inbox as InboxTrait, Views, Waiter,
-    inbox::{Inbox, Mail},
+    inbox::{Inbox, InboxItem},
     log::LogSyncs,
-    waiters::Wanted,
+    waiters::PendingRequest,
 };
 use crate::{
     message::StoreMessage,
@@ -46,47 +46,47 @@ impl<A, W> fmt::Debug for StoreHandle<A, W> {
 impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
     /// Submits a ReadIndex request. If `replica_read` is set, a follower may serve the read.
     pub fn read(&self, (region_id, epoch): (RegionId, RegionEpoch), replica_read: bool, waiter: W) {
-        self.ask(region_id, epoch, RequestKind::Read { replica_read }, waiter);
+        self.request(region_id, epoch, RequestKind::Read { replica_read }, waiter);
     }
 
     /// Submits a ReadIndex request for a transaction that reads at `ts`. Any replica may serve the
     /// read.
     pub fn read_at(&self, (region_id, epoch): (RegionId, RegionEpoch), ts: TimeStamp, waiter: W) {
-        self.ask(region_id, epoch, RequestKind::ReadAt { ts }, waiter);
+        self.request(region_id, epoch, RequestKind::ReadAt { ts }, waiter);
     }
 
     /// Submits a request. The result is delivered to `waiter`.
-    pub fn ask(&self, region_id: RegionId, epoch: RegionEpoch, kind: RequestKind, waiter: W) {
-        self.put(Wanted { region_id, epoch, kind, waiter: Some(waiter) });
+    pub fn request(&self, region_id: RegionId, epoch: RegionEpoch, kind: RequestKind, waiter: W) {
+        self.enqueue(PendingRequest { region_id, epoch, kind, waiter: Some(waiter) });
     }
 
     /// Submits a scheduler command and discards the result. The scheduler repeats commands that
     /// have not taken effect.
     pub fn admin(&self, region_id: RegionId, epoch: RegionEpoch, kind: RequestKind) {
-        self.put(Wanted { region_id, epoch, kind, waiter: None });
+        self.enqueue(PendingRequest { region_id, epoch, kind, waiter: None });
     }
 
     /// Triggers a region heartbeat from every leader on this store.
     pub fn report_all(&self) {
-        self.inbox.done(Mail::Done(Input::ReportAll));
+        self.inbox.done(InboxItem::Done(Input::ReportAll));
     }
 
     /// Starts transferring all leaders away before a shutdown, while the store keeps serving.
     /// Stores in `stopping` are not used as targets. The store calls
     /// [`Events::leaders_drained`](super::Events::leaders_drained) when it is done.
-    pub fn hand_over(&self, stopping: Vec<StoreId>) {
-        self.inbox.done(Mail::Done(Input::HandOver { stopping }));
+    pub fn drain_leaders(&self, stopping: Vec<StoreId>) {
+        self.inbox.done(InboxItem::Done(Input::DrainLeaders { stopping }));
     }
 
     /// Delivers the scheduler's response to [`Events::fetch_region`](super::Events::fetch_region).
-    pub fn region_known(&self, region: Region) {
-        self.inbox.done(Mail::Done(Input::RegionKnown(region)));
+    pub fn region_fetched(&self, region: Region) {
+        self.inbox.done(InboxItem::Done(Input::RegionFetched(region)));
     }
 
     /// Delivers the result of [`Events::scan_locks`](super::Events::scan_locks). See
     /// [`Input::LocksScanned`] for the arguments.
-    pub fn resolve(&self, since: u64, ts: TimeStamp, held: Vec<(KeyRange, TimeStamp)>) {
-        self.inbox.done(Mail::Done(Input::Resolve { since, ts, held }));
+    pub fn locks_scanned(&self, since: u64, ts: TimeStamp, locked: Vec<(KeyRange, TimeStamp)>) {
+        self.inbox.done(InboxItem::Done(Input::LocksScanned { since, ts, locked }));
     }
 
     /// Returns the published views of this store's peers.
@@ -119,10 +119,10 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
         self.inbox.requests()
     }
 
-    fn put(&self, wanted: Wanted<W>) {
-        let Err(refused) = self.inbox.request(wanted) else { return };
-        let (wanted, error) = *refused;
-        if let Some(waker) = wanted.waiter.and_then(|waiter| waiter.answer(Err(error))) {
+    fn enqueue(&self, request: PendingRequest<W>) {
+        let Err(rejected) = self.inbox.request(request) else { return };
+        let (request, error) = *rejected;
+        if let Some(waker) = request.waiter.and_then(|waiter| waiter.respond(Err(error))) {
             waker.wake();
         }
     }
@@ -137,10 +137,10 @@ where
     }
 
     fn snapshot_sent(&self, region_id: RegionId, to: PeerId, arrived: bool) {
-        self.inbox.done(Mail::Done(Input::SnapshotSent { region_id, to, arrived }));
+        self.inbox.done(InboxItem::Done(Input::SnapshotSent { region_id, to, arrived }));
     }
 
     fn unreachable(&self, region_id: RegionId, peer: PeerId) {
-        self.inbox.done(Mail::Done(Input::Unreachable { region_id, peer }));
+        self.inbox.done(InboxItem::Done(Input::Unreachable { region_id, peer }));
     }
 }

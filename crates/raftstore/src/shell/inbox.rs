@@ -8,7 +8,7 @@ use std::{
 };
 
 use raft::MessageBody as RaftBody;
-use runtime::Bell;
+use runtime::Notifier;
 use types::{RegionError, limits};
 
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
     store::{Input, RequestKind},
 };
 
-use super::waiters::Wanted;
+use super::waiters::PendingRequest;
 
 /// The retry delay suggested when the inbox is full. It covers a few loop iterations.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
@@ -27,52 +27,52 @@ const RETRY_AFTER: Duration = Duration::from_millis(5);
 const MESSAGE_COST: usize = 256;
 
 /// The queue capacity, in items, that stays allocated between loop iterations.
-const MAIL_KEPT: usize = 512;
+const RETAINED_CAPACITY: usize = 512;
 
 /// An item in the poll thread's inbox.
 #[derive(Debug)]
-pub(super) enum Mail<A, W> {
+pub(super) enum InboxItem<A, W> {
     /// A request from a client or the scheduler.
-    Request(Wanted<W>),
+    Request(PendingRequest<W>),
     /// A message from another store.
     Message(Box<StoreMessage>),
     /// The result of background work, or another input that bypasses the limits.
     Done(Input<A>),
     /// The apply thread's results for `count` work items.
-    Applied { applied: Input<A>, pieces: usize },
+    Applied { applied: Input<A>, count: usize },
     /// The log thread has released the Raft log writer.
     LogIdle,
 }
 
 #[derive(Debug)]
 struct Queue<A, W> {
-    mail: VecDeque<Mail<A, W>>,
+    items: VecDeque<InboxItem<A, W>>,
     requests: usize,
     request_bytes: usize,
     message_bytes: usize,
     /// Whether the poll thread is blocked on the condvar, in which case a producer must notify it.
-    is_asleep: bool,
+    is_waiting: bool,
     is_closed: bool,
 }
 
 /// The byte limits of the inbox. The first request and the first message are accepted regardless of
 /// their size.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Room {
+pub(super) struct Capacity {
     request_bytes: usize,
     message_bytes: usize,
 }
 
-impl Room {
-    pub(super) fn of(config: &StoreConfig) -> Room {
-        let StoreConfig { request_bytes_waiting, message_bytes_waiting, .. } = *config;
-        Room { request_bytes: request_bytes_waiting, message_bytes: message_bytes_waiting }
+impl Capacity {
+    pub(super) fn from_config(config: &StoreConfig) -> Capacity {
+        let StoreConfig { inbox_request_bytes_max, inbox_message_bytes_max, .. } = *config;
+        Capacity { request_bytes: inbox_request_bytes_max, message_bytes: inbox_message_bytes_max }
     }
 }
 
-impl Default for Room {
-    fn default() -> Room {
-        Room {
+impl Default for Capacity {
+    fn default() -> Capacity {
+        Capacity {
             request_bytes: limits::WRITE_BYTES_WAITING_MAX,
             message_bytes: limits::RAFT_BYTES_WAITING_MAX,
         }
@@ -82,46 +82,54 @@ impl Default for Room {
 /// The poll thread's input queue.
 #[derive(Debug)]
 pub(super) struct Inbox<A, W> {
-    room: Room,
+    capacity: Capacity,
     queue: Mutex<Queue<A, W>>,
-    bell: Bell,
+    condvar: Notifier,
     failure: OnceLock<Error>,
 }
 
 impl<A, W> Inbox<A, W> {
-    pub(super) fn new(room: Room) -> Inbox<A, W> {
+    pub(super) fn new(capacity: Capacity) -> Inbox<A, W> {
         let queue = Queue {
-            mail: VecDeque::new(),
+            items: VecDeque::new(),
             requests: 0,
             request_bytes: 0,
             message_bytes: 0,
-            is_asleep: false,
+            is_waiting: false,
             is_closed: false,
         };
-        Inbox { room, queue: Mutex::new(queue), bell: Bell::default(), failure: OnceLock::new() }
+        Inbox {
+            capacity,
+            queue: Mutex::new(queue),
+            condvar: Notifier::default(),
+            failure: OnceLock::new(),
+        }
     }
 
     /// Enqueues a request. If the inbox is full or closed, returns the request with a
     /// `ServerIsBusy` error.
-    pub(super) fn request(&self, wanted: Wanted<W>) -> Result<(), Box<(Wanted<W>, RegionError)>> {
-        let bytes = cost(&wanted.kind);
+    pub(super) fn request(
+        &self,
+        request: PendingRequest<W>,
+    ) -> Result<(), Box<(PendingRequest<W>, RegionError)>> {
+        let bytes = cost(&request.kind);
         let mut queue = self.queue();
         let reason = if queue.is_closed {
             "the store is stopping"
         } else if limits::WRITES_WAITING_MAX <= queue.requests {
             "too many pending requests"
-        } else if 0 < queue.requests && self.room.request_bytes < queue.request_bytes + bytes {
+        } else if 0 < queue.requests && self.capacity.request_bytes < queue.request_bytes + bytes {
             "too many pending write bytes"
         } else {
             queue.requests += 1;
             queue.request_bytes += bytes;
-            queue.mail.push_back(Mail::Request(wanted));
-            self.ring(queue);
+            queue.items.push_back(InboxItem::Request(request));
+            self.notify(queue);
             return Ok(());
         };
         drop(queue);
         let reason = reason.to_owned();
-        Err(Box::new((wanted, RegionError::ServerIsBusy { reason, retry_after: RETRY_AFTER })))
+        Err(Box::new((request, RegionError::ServerIsBusy { reason, retry_after: RETRY_AFTER })))
     }
 
     /// Enqueues messages until the inbox is full. Returns the number of messages accepted.
@@ -131,44 +139,44 @@ impl<A, W> Inbox<A, W> {
         for message in messages {
             let cost = MESSAGE_COST + message_data(&message);
             let is_full =
-                0 < queue.message_bytes && self.room.message_bytes < queue.message_bytes + cost;
+                0 < queue.message_bytes && self.capacity.message_bytes < queue.message_bytes + cost;
             if queue.is_closed || is_full {
                 break;
             }
             queue.message_bytes += cost;
-            queue.mail.push_back(Mail::Message(Box::new(message)));
+            queue.items.push_back(InboxItem::Message(Box::new(message)));
             taken += 1;
         }
         if 0 < taken {
-            self.ring(queue);
+            self.notify(queue);
         }
         taken
     }
 
     /// Enqueues an item regardless of the limits, even if the inbox is closed.
-    pub(super) fn done(&self, mail: Mail<A, W>) {
+    pub(super) fn done(&self, item: InboxItem<A, W>) {
         let mut queue = self.queue();
-        queue.mail.push_back(mail);
-        self.ring(queue);
+        queue.items.push_back(item);
+        self.notify(queue);
     }
 
     /// Moves all queued items to `into`, which must be empty. Waits up to `timeout` if there are
     /// none.
-    pub(super) fn take(&self, into: &mut VecDeque<Mail<A, W>>, patience: Duration) {
+    pub(super) fn take(&self, into: &mut VecDeque<InboxItem<A, W>>, timeout: Duration) {
         let mut queue = self.queue();
-        if queue.mail.is_empty() && !queue.is_closed && !patience.is_zero() {
-            queue.is_asleep = true;
-            queue = self.bell.wait(queue, patience);
-            queue.is_asleep = false;
+        if queue.items.is_empty() && !queue.is_closed && !timeout.is_zero() {
+            queue.is_waiting = true;
+            queue = self.condvar.wait(queue, timeout);
+            queue.is_waiting = false;
         }
-        std::mem::swap(&mut queue.mail, into);
-        queue.mail.shrink_to(MAIL_KEPT);
+        std::mem::swap(&mut queue.items, into);
+        queue.items.shrink_to(RETAINED_CAPACITY);
         (queue.requests, queue.request_bytes, queue.message_bytes) = (0, 0, 0);
     }
 
     /// Returns whether the inbox is empty.
     pub(super) fn is_empty(&self) -> bool {
-        self.queue().mail.is_empty()
+        self.queue().items.is_empty()
     }
 
     /// Returns the number of queued requests.
@@ -180,7 +188,7 @@ impl<A, W> Inbox<A, W> {
     pub(super) fn close(&self) {
         let mut queue = self.queue();
         queue.is_closed = true;
-        self.ring(queue);
+        self.notify(queue);
     }
 
     /// Records a fatal error and closes the inbox. Only the first error is kept.
@@ -198,11 +206,11 @@ impl<A, W> Inbox<A, W> {
         self.queue().is_closed
     }
 
-    fn ring(&self, queue: MutexGuard<'_, Queue<A, W>>) {
-        let rings = queue.is_asleep;
+    fn notify(&self, queue: MutexGuard<'_, Queue<A, W>>) {
+        let should_notify = queue.is_waiting;
         drop(queue);
-        if rings {
-            self.bell.ring();
+        if should_notify {
+            self.condvar.notify();
         }
     }
 
@@ -239,9 +247,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_many_bytes_wait_as_there_is_room_for_and_one_request_of_any_size() {
-        let room = Room { request_bytes: 100, message_bytes: 0 };
-        let inbox = Inbox::<(), ()>::new(room);
+    fn inbox_limits_bytes_but_admits_one_oversized_request() {
+        let capacity = Capacity { request_bytes: 100, message_bytes: 0 };
+        let inbox = Inbox::<(), ()>::new(capacity);
         let put = |bytes: usize| {
             let (first, last) = Default::default();
             let kind = RequestKind::Write {
@@ -252,7 +260,7 @@ mod tests {
                 is_urgent: false,
             };
             let (region_id, epoch) = (RegionId(1), RegionEpoch::FIRST);
-            inbox.request(Wanted { region_id, epoch, kind, waiter: None }).is_ok()
+            inbox.request(PendingRequest { region_id, epoch, kind, waiter: None }).is_ok()
         };
         assert_eq!([put(60), put(40), put(1)], [true, true, false]);
         inbox.take(&mut VecDeque::new(), Duration::ZERO);

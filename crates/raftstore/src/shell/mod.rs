@@ -27,27 +27,27 @@
 //! Results from the other threads are limited by the work that the poll thread gave them.
 
 mod apply;
-mod desk;
 mod handle;
 mod inbox;
 mod jobs;
 mod log;
-mod pace;
+mod manual_driver;
 mod poll;
 mod start;
+mod ticker;
 mod transport;
 mod views;
 mod waiters;
 
 use std::task::Waker;
 
-pub use desk::Desk;
 pub use handle::StoreHandle;
-pub use jobs::KeyFormNow;
+pub use jobs::KeyEncodingFn;
 pub use log::LogSyncs;
-pub use start::{LookAtDisk, Options, Parts, StoreShell};
+pub use manual_driver::ManualDriver;
+pub use start::{DiskSpaceFn, Options, Parts, StoreShell};
 pub use transport::{Inbox, Transport};
-pub use views::{Moment, Replica, TickTimes, Views};
+pub use views::{ReadStamp, Replica, TickTimes, Views};
 
 use types::{Bytes, KeyRange, Region, RegionError, RegionId, TimeStamp};
 
@@ -57,12 +57,12 @@ use crate::{RegionReport, store::Response};
 pub trait Waiter<A>: Send + 'static {
     /// Stores the result and returns the waker to call. The driver can thus deliver many results
     /// before it wakes any task.
-    fn answer(self, result: Result<Response<A>, RegionError>) -> Option<Waker>;
+    fn respond(self, result: Result<Response<A>, RegionError>) -> Option<Waker>;
 
     /// Signals that a read can proceed, because the engine has every write acknowledged before the
     /// read arrived. The reader must validate the region and `term` against its engine snapshot
     /// ([`check_read`](crate::store::check_read)).
-    fn may_read(self, term: u64) -> Option<Waker>;
+    fn allow_read(self, term: u64) -> Option<Waker>;
 }
 
 /// The store's interface to the transaction layer. It is called on the store's threads and must not
@@ -71,7 +71,7 @@ pub trait Commits: std::fmt::Debug + Send + Sync {
     /// Registers a read of the encoded key range `range` at `ts`, so that commit timestamps chosen
     /// from now on are higher. Returns false if an in-flight lock may still commit at or below
     /// `ts`, in which case the store calls this again later.
-    fn are_over(&self, range: &KeyRange, ts: TimeStamp) -> bool;
+    fn check_read_ts(&self, range: &KeyRange, ts: TimeStamp) -> bool;
 }
 
 /// Callbacks for store events. They are called on the store's threads and must not block.
@@ -81,33 +81,33 @@ pub trait Events: std::fmt::Debug + Send + Sync {
     fn report(&self, report: RegionReport);
 
     /// Called when this store's peer is no longer the leader of a region.
-    fn leads_no_more(&self, region_id: RegionId) {
+    fn leadership_lost(&self, region_id: RegionId) {
         let _ = region_id;
     }
 
     /// Fetches a region from the scheduler, because its peer has had no leader for a long time.
     /// Pass the result to [`StoreHandle::region_fetched`]. The store repeats the call every few
     /// seconds.
-    fn ask_region(&self, region_id: RegionId);
+    fn fetch_region(&self, region_id: RegionId);
 
     /// Asks the scheduler for IDs for new regions that start at `keys`. The implementation must
     /// then submit a [`RequestKind::Split`](crate::store::RequestKind).
     fn ask_split(&self, region: Region, keys: Vec<Bytes>);
 
     /// Reports that a region led by this store has split into `regions`, which are in key order.
-    fn was_split(&self, regions: Vec<Region>);
+    fn report_split(&self, regions: Vec<Region>);
 
     /// Starts a lock scan to advance the resolved timestamps of regions led by this store
     /// ([`Output::ScanLocks`](crate::store::Output)). Pass the result to
     /// [`StoreHandle::locks_scanned`].
-    fn resolve(&self, since: u64) {
+    fn scan_locks(&self, since: u64) {
         let _ = since;
     }
 
     /// Called when [`StoreHandle::drain_leaders`] has finished. `transferred` regions now have a
     /// leader on another store, and `remaining` regions could not be transferred.
-    fn handed_over(&self, gone: usize, stayed: usize) {
-        let _ = (gone, stayed);
+    fn leaders_drained(&self, transferred: usize, remaining: usize) {
+        let _ = (transferred, remaining);
     }
 
     /// Called once if the store stops with a fatal error, after all pending requests have received

@@ -15,24 +15,24 @@ use runtime::Clock;
 use super::{
     Commits, Events, StoreHandle, Transport, Views, Waiter,
     apply::ApplyWorker,
-    inbox::{Inbox, Room},
-    jobs::{self, KeyFormNow, Tools},
+    inbox::{Capacity, Inbox},
+    jobs::{self, JobContext, KeyEncodingFn},
     log::LogWriter,
     poll::{Poll, PollState},
 };
 use crate::{
     StoreConfig,
-    apply::{Applier, Machine},
+    apply::{Applier, StateMachine},
     error::{Error, Result},
     snapshot::Snapshots,
-    store::{DiskRoom, Store},
+    store::{DiskSpace, Store},
 };
 
 /// The maximum clock rate difference between two stores, in percent.
 const DRIFT_PERCENT: u32 = 5;
 
 /// Returns the current free disk space level.
-pub type LookAtDisk = Arc<dyn Fn() -> DiskRoom + Send + Sync>;
+pub type DiskSpaceFn = Arc<dyn Fn() -> DiskSpace + Send + Sync>;
 
 /// The options for starting a store.
 #[derive(Clone)]
@@ -42,10 +42,10 @@ pub struct Options {
     /// The tick interval.
     pub tick: Duration,
     /// Returns the key encoding, which determines the valid split keys.
-    pub key_form: KeyFormNow,
+    pub key_encoding: KeyEncodingFn,
     /// Returns the free disk space level. It is polled on every tick, and leaders reject writes
     /// that need more space.
-    pub disk_room: LookAtDisk,
+    pub disk_space: DiskSpaceFn,
 }
 
 impl fmt::Debug for Options {
@@ -98,9 +98,9 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
     /// Returns an error if the persisted state is inconsistent or a thread cannot be spawned.
     pub fn start<M>(options: Options, parts: Parts<M>) -> Result<StoreShell<A, W>>
     where
-        M: Machine<Answer = A> + 'static,
+        M: StateMachine<Response = A> + 'static,
     {
-        let Options { mut config, tick, key_form, disk_room } = options;
+        let Options { mut config, tick, key_encoding, disk_space } = options;
         let Parts {
             engine,
             log,
@@ -117,22 +117,22 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
         config.core.read_mode = ReadMode::Lease { ticks, drift_percent: DRIFT_PERCENT };
         let lease = tick * ticks * (100 - DRIFT_PERCENT) / 100;
         let limits = config.split;
-        let room = Room::of(&config);
+        let capacity = Capacity::from_config(&config);
         let store = Store::open(config, Arc::clone(&engine), log.clone(), &snapshots, rng)?;
         let applier = Applier::new(Arc::clone(&engine), machine);
 
-        let inbox = Arc::new(Inbox::new(room));
+        let inbox = Arc::new(Inbox::new(capacity));
         let views = Arc::new(Views::new(Arc::clone(&clock), lease));
         let log = Arc::new(LogWriter::new(log, log_writer, Arc::clone(&clock)));
         let apply = Arc::new(ApplyWorker::new(applier, snapshots.clone(), Arc::clone(&clock)));
-        let (jobs, jobs_to_do) = mpsc::channel();
-        let (syncs, syncs_to_do) = mpsc::channel();
+        let (jobs, jobs_rx) = mpsc::channel();
+        let (syncs, syncs_rx) = mpsc::channel();
         let now = clock.monotonic();
         let handle = StoreHandle {
             inbox: Arc::clone(&inbox),
             views: Arc::clone(&views),
             syncs: log.syncs(),
-            applies: apply.took(),
+            applies: apply.durations(),
         };
         let mut poll = Poll {
             store,
@@ -147,29 +147,29 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             commits,
             snapshots: snapshots.clone(),
             clock,
-            disk_room,
+            disk_space,
             state: PollState::new(now, tick),
         };
 
         // Do this before spawning any thread, so that a failed startup leaves no thread holding the
         // store's files open.
-        poll.begin()?;
+        poll.start()?;
         let mut threads = Vec::new();
         let mut spawn = |name: &str, body: Box<dyn FnOnce() + Send>| {
             let thread = runtime::task::spawn(name, body).map_err(|error| {
-                log.end();
-                apply.end();
-                no_thread(name, error)
+                log.stop();
+                apply.stop();
+                spawn_error(name, error)
             })?;
             threads.push(thread);
             Ok::<(), Error>(())
         };
-        for (name, to_do) in [("raft-jobs", jobs_to_do), ("raft-sync", syncs_to_do)] {
+        for (name, rx) in [("raft-jobs", jobs_rx), ("raft-sync", syncs_rx)] {
             let (engine, snapshots) = (Arc::clone(&engine), snapshots.clone());
-            let key_form = Arc::clone(&key_form);
-            let tools = Tools { engine, snapshots, limits, key_form };
+            let key_encoding = Arc::clone(&key_encoding);
+            let context = JobContext { engine, snapshots, limits, key_encoding };
             let inbox = Arc::clone(&handle.inbox);
-            let run = move || jobs::run(&to_do, &tools, &inbox);
+            let run = move || jobs::run(&rx, &context, &inbox);
             spawn(name, Box::new(guarded(&handle, run)))?;
         }
         let (inbox, writer) = (Arc::clone(&handle.inbox), Arc::clone(&log));
@@ -206,7 +206,7 @@ fn guarded<A: Send + 'static, W: Waiter<A>>(
     impl<A: Send + 'static, W: Waiter<A>> Drop for Guard<A, W> {
         fn drop(&mut self) {
             if std::thread::panicking() {
-                self.0.fail(Error::bug());
+                self.0.fail(Error::panicked());
             }
         }
     }
@@ -217,7 +217,7 @@ fn guarded<A: Send + 'static, W: Waiter<A>>(
     }
 }
 
-fn no_thread(name: &str, error: io::Error) -> Error {
+fn spawn_error(name: &str, error: io::Error) -> Error {
     Error::Engine(engine::Error::Io {
         operation: "thread spawn",
         path: name.into(),

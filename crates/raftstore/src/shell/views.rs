@@ -28,7 +28,7 @@ use crate::{Lease, PeerView};
 const TICKS: usize = 64;
 
 /// The expiry time of a lease that lasts until its view is replaced.
-const FOR_EVER: u64 = u64::MAX;
+const UNLIMITED: u64 = u64::MAX;
 
 /// The views of all initialized peers on a store. Only the poll thread updates them.
 pub struct Views {
@@ -41,14 +41,14 @@ pub struct Views {
 
 #[derive(Debug, Default)]
 struct Slots {
-    by_id: FxHashMap<RegionId, ArcSwap<Known>>,
+    by_id: FxHashMap<RegionId, ArcSwap<ViewEntry>>,
     /// The region IDs, indexed by start key.
     by_start: BTreeMap<Bytes, RegionId>,
 }
 
 /// A published view, with the fields that are updated in place.
 #[derive(Debug)]
-struct Known {
+struct ViewEntry {
     view: PeerView,
     /// The stamp at which the view was published or its lease began. The view is valid only for
     /// snapshots taken later.
@@ -70,7 +70,7 @@ pub struct Replica {
 
 /// A logical timestamp that a reader takes just before its engine snapshot.
 #[derive(Clone, Copy, Debug)]
-pub struct Moment(u64);
+pub struct ReadStamp(u64);
 
 impl Views {
     /// Creates an empty set of views. A lease lasts for `lease` from the start of its tick, as
@@ -80,13 +80,13 @@ impl Views {
     }
 
     /// Returns the current read stamp. Call this before taking the engine snapshot.
-    pub fn moment(&self) -> Moment {
-        Moment(self.stamp.load(Ordering::Acquire))
+    pub fn read_stamp(&self) -> ReadStamp {
+        ReadStamp(self.stamp.load(Ordering::Acquire))
     }
 
     /// Returns the view of a region, if this store has an initialized peer of it.
     pub fn find(&self, region: RegionId) -> Option<PeerView> {
-        self.with(region, |known| known.view.clone())
+        self.with(region, |entry| entry.view.clone())
     }
 
     /// Returns the view of the region that contains `key`, if it is on this store.
@@ -104,13 +104,13 @@ impl Views {
             .by_start
             .values()
             .filter_map(|id| slots.find(*id))
-            .map(|known| known.view.clone())
+            .map(|entry| entry.view.clone())
             .collect()
     }
 
     /// Returns the regions that `region` has split into since epoch version `version`. These are
     /// the region itself and one right-hand neighbour per split, as far as they are on this store.
-    pub fn since(&self, region: &Arc<Region>, version: u64) -> Vec<Region> {
+    pub fn regions_since(&self, region: &Arc<Region>, version: u64) -> Vec<Region> {
         let slots = self.read();
         let mut regions = vec![Region::clone(region)];
         for _ in version..region.epoch.version {
@@ -127,36 +127,37 @@ impl Views {
     pub fn check<T>(
         &self,
         region: RegionId,
-        moment: Moment,
-        look: impl FnOnce(&PeerView, bool) -> T,
+        read_stamp: ReadStamp,
+        inspect: impl FnOnce(&PeerView, bool) -> T,
     ) -> Option<T> {
-        self.with(region, |known| {
-            let until = known.until.load(Ordering::Acquire);
-            let is_older = known.is_older(moment) || mutant!("lease_newer_than_the_snapshot");
-            let holds = is_older
-                && (until == FOR_EVER
+        self.with(region, |entry| {
+            let until = entry.until.load(Ordering::Acquire);
+            let is_older = entry.is_older(read_stamp) || mutant!("lease_newer_than_the_snapshot");
+            let is_lease_valid = is_older
+                && (until == UNLIMITED
                     || (until != 0 && nanos(self.clock.monotonic()) < until)
                     || (until != 0 && mutant!("lease_outlives_its_time")));
-            look(&known.view, holds)
+            inspect(&entry.view, is_lease_valid)
         })
     }
 
     /// Returns the term in which the region's peer leads, if it had applied an entry of that term
     /// before `read_stamp`. An engine snapshot taken after the stamp then contains all entries of
     /// earlier terms.
-    pub fn leads_in(&self, region: RegionId, moment: Moment) -> Option<u64> {
-        let of = |known: &Known| known.view.leads_in.filter(|_| known.is_older(moment));
-        self.with(region, of).flatten()
+    pub fn leader_term(&self, region: RegionId, read_stamp: ReadStamp) -> Option<u64> {
+        let extract =
+            |entry: &ViewEntry| entry.view.leader_term.filter(|_| entry.is_older(read_stamp));
+        self.with(region, extract).flatten()
     }
 
     /// Returns the incarnation of a region's data and its resolved timestamp. Returns `None` if the
     /// region is not on this store or is installing a snapshot.
     pub fn replica(&self, region: RegionId) -> Option<(Replica, TimeStamp)> {
-        let of = |known: &Known| {
-            let replica = Replica { peer_id: known.view.peer_id, installs: known.view.installs? };
-            Some((replica, TimeStamp(known.resolved_ts.load(Ordering::Acquire))))
+        let extract = |entry: &ViewEntry| {
+            let replica = Replica { peer_id: entry.view.peer_id, installs: entry.view.installs? };
+            Some((replica, TimeStamp(entry.resolved_ts.load(Ordering::Acquire))))
         };
-        self.with(region, of).flatten()
+        self.with(region, extract).flatten()
     }
 
     /// Returns the minimum resolved timestamp of the regions that overlap `range`. Regions without
@@ -164,23 +165,23 @@ impl Views {
     pub fn resolved_ts(&self, range: &KeyRange) -> TimeStamp {
         let slots = self.read();
         let regions = slots.by_start.values().filter_map(|id| slots.find(*id));
-        let inside = regions.filter(|known| !known.view.region.range.intersect(range).is_empty());
-        let known = inside.map(|known| known.resolved_ts.load(Ordering::Acquire));
-        TimeStamp(known.filter(|ts| *ts != 0).min().unwrap_or(0))
+        let inside = regions.filter(|entry| !entry.view.region.range.intersect(range).is_empty());
+        let entry = inside.map(|entry| entry.resolved_ts.load(Ordering::Acquire));
+        TimeStamp(entry.filter(|ts| *ts != 0).min().unwrap_or(0))
     }
 
     /// Updates the resolved timestamps of the given regions.
     pub fn resolve(&self, regions: &[(RegionId, TimeStamp)]) {
         let slots = self.read();
         for (region, ts) in regions {
-            if let Some(known) = slots.find(*region) {
-                known.resolved_ts.store(ts.0, Ordering::Release);
+            if let Some(entry) = slots.find(*region) {
+                entry.resolved_ts.store(ts.0, Ordering::Release);
             }
         }
     }
 
-    fn with<T>(&self, region: RegionId, look: impl FnOnce(&Known) -> T) -> Option<T> {
-        self.read().by_id.get(&region).map(|slot| look(&slot.load()))
+    fn with<T>(&self, region: RegionId, inspect: impl FnOnce(&ViewEntry) -> T) -> Option<T> {
+        self.read().by_id.get(&region).map(|slot| inspect(&slot.load()))
     }
 
     /// Publishes a view. `ticks` provides the start times for computing the lease expiry. Returns
@@ -190,7 +191,7 @@ impl Views {
         let region = Arc::clone(&view.region);
         let stamp = AtomicU64::new(self.next_stamp());
         let resolved_ts = AtomicU64::new(view.resolved_ts.0);
-        let known = Arc::new(Known { view, stamp, until, resolved_ts });
+        let entry = Arc::new(ViewEntry { view, stamp, until, resolved_ts });
         let (mut moved, mut led) = (true, false);
         if let Some(slot) = self.read().by_id.get(&region.id) {
             let before = slot.load();
@@ -198,8 +199,8 @@ impl Views {
             // last.
             before.until.store(0, Ordering::Release);
             moved = before.view.region.range.start != region.range.start;
-            led = before.view.leads();
-            slot.store(Arc::clone(&known));
+            led = before.view.is_leader();
+            slot.store(Arc::clone(&entry));
         }
         if moved {
             let mut slots = self.write();
@@ -207,21 +208,21 @@ impl Views {
                 slots.by_start.retain(|_, id| *id != region.id);
             }
             slots.by_start.insert(region.range.start.clone(), region.id);
-            slots.by_id.entry(region.id).or_insert_with(|| ArcSwap::new(Arc::clone(&known)));
+            slots.by_id.entry(region.id).or_insert_with(|| ArcSwap::new(Arc::clone(&entry)));
         }
-        led && !known.view.leads()
+        led && !entry.view.is_leader()
     }
 
     /// Updates a region's lease. A lease that starts after a gap is valid only for engine snapshots
     /// taken from now on.
     pub fn renew(&self, region: RegionId, lease: Lease, ticks: &TickTimes) {
         let until = self.until(lease, ticks);
-        self.with(region, |known| {
+        self.with(region, |entry| {
             // Store the stamp first, so that a reader that sees the new lease also sees its stamp.
-            if until != 0 && known.until.load(Ordering::Acquire) == 0 {
-                known.stamp.store(self.next_stamp(), Ordering::Release);
+            if until != 0 && entry.until.load(Ordering::Acquire) == 0 {
+                entry.stamp.store(self.next_stamp(), Ordering::Release);
             }
-            known.until.store(until, Ordering::Release);
+            entry.until.store(until, Ordering::Release);
         });
     }
 
@@ -235,9 +236,9 @@ impl Views {
     pub fn remove(&self, region: RegionId) {
         let mut slots = self.write();
         if let Some(slot) = slots.by_id.remove(&region) {
-            let known = slot.load();
-            known.until.store(0, Ordering::Release);
-            let start = &known.view.region.range.start;
+            let entry = slot.load();
+            entry.until.store(0, Ordering::Release);
+            let start = &entry.view.region.range.start;
             if slots.by_start.get(start) == Some(&region) {
                 slots.by_start.remove(start);
             }
@@ -255,20 +256,22 @@ impl Views {
     fn until(&self, lease: Lease, ticks: &TickTimes) -> u64 {
         match lease {
             Lease::None => 0,
-            Lease::Alone => FOR_EVER,
-            Lease::Since(tick) => ticks.began(tick).map_or(0, |began| nanos(began + self.lease)),
+            Lease::SoleVoter => UNLIMITED,
+            Lease::Since(tick) => {
+                ticks.started_at(tick).map_or(0, |started_at| nanos(started_at + self.lease))
+            }
         }
     }
 }
 
-impl Known {
-    fn is_older(&self, moment: Moment) -> bool {
-        self.stamp.load(Ordering::Acquire) <= moment.0
+impl ViewEntry {
+    fn is_older(&self, read_stamp: ReadStamp) -> bool {
+        self.stamp.load(Ordering::Acquire) <= read_stamp.0
     }
 }
 
 impl Slots {
-    fn find(&self, region: RegionId) -> Option<arc_swap::Guard<Arc<Known>>> {
+    fn find(&self, region: RegionId) -> Option<arc_swap::Guard<Arc<ViewEntry>>> {
         self.by_id.get(&region).map(ArcSwap::load)
     }
 }
@@ -280,7 +283,7 @@ impl fmt::Debug for Views {
 }
 
 fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(FOR_EVER - 1)
+    u64::try_from(time.as_nanos()).unwrap_or(UNLIMITED - 1)
 }
 
 /// A ring buffer with the start times of the most recent ticks.
@@ -297,12 +300,12 @@ impl TickTimes {
     }
 
     /// Records that the next tick starts at `now`.
-    pub fn begin(&mut self, now: Duration) {
+    pub fn record_tick(&mut self, now: Duration) {
         self.last += 1;
         self.times[self.last as usize % TICKS] = now;
     }
 
-    fn began(&self, tick: u64) -> Option<Duration> {
+    fn started_at(&self, tick: u64) -> Option<Duration> {
         let is_known = tick <= self.last && self.last < tick + TICKS as u64;
         is_known.then(|| self.times[tick as usize % TICKS])
     }

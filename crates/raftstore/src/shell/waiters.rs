@@ -10,7 +10,7 @@ const ANY_STORE: StoreId = StoreId(0);
 
 /// A queued request that has no token yet.
 #[derive(Debug)]
-pub(super) struct Wanted<W> {
+pub(super) struct PendingRequest<W> {
     pub(super) region_id: RegionId,
     pub(super) epoch: RegionEpoch,
     pub(super) kind: RequestKind,
@@ -43,8 +43,8 @@ impl<W> Waiters<W> {
 
     /// Assigns a token to a request and registers its waiter. Returns the request to pass to the
     /// store.
-    pub(super) fn admit(&mut self, wanted: Wanted<W>) -> Request {
-        let Wanted { region_id, epoch, kind, waiter } = wanted;
+    pub(super) fn admit(&mut self, pending: PendingRequest<W>) -> Request {
+        let PendingRequest { region_id, epoch, kind, waiter } = pending;
         self.last = Token(self.last.0 + 1);
         let token = self.last;
         if let Some(waiter) = waiter {

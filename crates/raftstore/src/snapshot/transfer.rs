@@ -17,7 +17,7 @@ use std::{
 use runtime::fs::{File, Fs};
 use types::{Bytes, codec::DecodeError};
 
-use super::{Descriptor, Snapshots, damaged, io as io_error};
+use super::{Descriptor, Snapshots, corrupt, io as io_error};
 use crate::error::Result;
 
 /// The bytes written between fsyncs of an incoming file. Other fsyncs, especially those of the Raft
@@ -51,7 +51,7 @@ impl Snapshots {
     /// # Errors
     /// Returns an error if the file cannot be created, for example because the disk is full.
     pub fn receive(&self, descriptor: &Descriptor) -> Result<Receiving> {
-        let path = self.received(descriptor.region.id, descriptor.applied);
+        let path = self.received_path(descriptor.region.id, descriptor.applied);
         let number = self.receiving.fetch_add(1, Ordering::Relaxed);
         let temporary = path.with_extension(format!("{number}.{TEMPORARY}"));
         let file = self.fs.open(&temporary).map_err(|error| io_error(&temporary, error))?;
@@ -63,7 +63,7 @@ impl Snapshots {
             bytes: descriptor.bytes,
             written: 0,
             synced: 0,
-            is_whole: false,
+            is_complete: false,
         };
         // Truncate the file in case a crash left one with the same name.
         receiving.file.set_len(0).map_err(|error| io_error(&receiving.temporary, error))?;
@@ -119,7 +119,7 @@ pub struct Receiving {
     bytes: u64,
     written: u64,
     synced: u64,
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl Receiving {
@@ -135,7 +135,10 @@ impl Receiving {
     pub fn write(&mut self, bytes: &[u8]) -> Result<()> {
         let end = self.written + bytes.len() as u64;
         if self.bytes < end {
-            return Err(damaged(&self.temporary, DecodeError::Invalid("snapshot length: exceeds the declared size")));
+            return Err(corrupt(
+                &self.temporary,
+                DecodeError::Invalid("snapshot length: exceeds the declared size"),
+            ));
         }
         self.file
             .write_all_at(bytes, self.written)
@@ -154,14 +157,14 @@ impl Receiving {
     /// Returns an error if the file is incomplete, or if the fsync or rename fails.
     pub fn finish(mut self) -> Result<()> {
         if self.written != self.bytes {
-            return Err(damaged(&self.temporary, DecodeError::Truncated));
+            return Err(corrupt(&self.temporary, DecodeError::Truncated));
         }
         let publish = || {
             self.file.sync()?;
             self.snapshots.fs.rename(&self.temporary, &self.path)
         };
         publish().map_err(|error| io_error(&self.path, error))?;
-        self.is_whole = true;
+        self.is_complete = true;
         let dir = self.snapshots.dir();
         self.snapshots.fs.sync_dir(dir).map_err(|error| io_error(dir, error))
     }
@@ -169,7 +172,7 @@ impl Receiving {
 
 impl Drop for Receiving {
     fn drop(&mut self) {
-        if !self.is_whole {
+        if !self.is_complete {
             // If the deletion fails, the next startup removes the file.
             let _ = self.snapshots.fs.remove(&self.temporary);
         }
@@ -203,24 +206,24 @@ mod tests {
 
     fn received(snapshots: &Snapshots) -> PathBuf {
         let Descriptor { region, applied, .. } = descriptor(0);
-        snapshots.received(region.id, applied)
+        snapshots.received_path(region.id, applied)
     }
 
     #[test]
-    fn what_is_sent_in_pieces_is_received_byte_for_byte() {
+    fn chunked_transfer_preserves_bytes() {
         let fs = SimFs::new();
         let snapshots = snapshots(&fs);
-        let made = snapshots.made(RegionId(7), descriptor(0).applied);
+        let generated = snapshots.generated_path(RegionId(7), descriptor(0).applied);
         let bytes: Vec<u8> = (0..100_000u32).map(|byte| (byte % 251) as u8).collect();
-        fs.replace(&made, &bytes).unwrap();
-        let sending = snapshots.send(&made).unwrap();
+        fs.replace(&generated, &bytes).unwrap();
+        let sending = snapshots.send(&generated).unwrap();
         let mut receiving = snapshots.receive(&descriptor(sending.bytes())).unwrap();
         loop {
-            let piece = sending.read(receiving.written(), 4096).unwrap();
-            if piece.is_empty() {
+            let chunk = sending.read(receiving.written(), 4096).unwrap();
+            if chunk.is_empty() {
                 break;
             }
-            receiving.write(&piece).unwrap();
+            receiving.write(&chunk).unwrap();
         }
         receiving.finish().unwrap();
         assert_eq!(fs.read(&received(&snapshots)).unwrap().unwrap(), bytes);
@@ -228,15 +231,17 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_not_there_is_not_made_by_sending_it() {
+    fn sending_missing_file_fails_without_creating_it() {
         let fs = SimFs::new();
         let snapshots = snapshots(&fs);
-        assert!(snapshots.send(&snapshots.made(RegionId(1), descriptor(0).applied)).is_err());
+        assert!(
+            snapshots.send(&snapshots.generated_path(RegionId(1), descriptor(0).applied)).is_err()
+        );
         assert!(files(&fs).is_empty());
     }
 
     #[test]
-    fn a_file_that_is_too_short_or_too_long_is_refused_and_removed() {
+    fn wrong_length_file_is_rejected_and_removed() {
         let fs = SimFs::new();
         let snapshots = snapshots(&fs);
         let mut receiving = snapshots.receive(&descriptor(5)).unwrap();
@@ -250,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn two_senders_of_one_snapshot_do_not_meet_in_its_file() {
+    fn concurrent_transfers_use_separate_files() {
         let fs = SimFs::new();
         let snapshots = snapshots(&fs);
         let mut first = snapshots.receive(&descriptor(4)).unwrap();
@@ -266,7 +271,7 @@ mod tests {
     /// Crashes at each file system operation in turn. After recovery, the snapshot file must be
     /// either complete or absent, and no other file may remain.
     #[test]
-    fn a_crash_leaves_the_whole_file_or_none() {
+    fn crash_leaves_complete_file_or_none() {
         let mut rng = Rng::new(1);
         for cut in 0.. {
             let fs = SimFs::new();

@@ -15,7 +15,8 @@ use crate::{
     peer::Peer,
 };
 
-/// The peers of a store and their environment. A component keeps its own state private and borrows this for each call.
+/// The peers of a store and their environment. A component keeps its own state private and borrows
+/// this for each call.
 pub(crate) struct Context<A> {
     pub(crate) config: StoreConfig,
     pub(crate) engine: Arc<dyn Engine>,

@@ -18,7 +18,7 @@ const IN_FLIGHT_MAX: usize = 1024;
 
 /// The maximum number of transfer attempts per region. More attempts would only move the leadership
 /// between stores that are all shutting down.
-const TRIES: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 
 /// The state of a leader drain.
 #[derive(Debug)]
@@ -26,85 +26,87 @@ pub(super) struct LeaderDrain {
     /// Other stores that are shutting down too. They are not used as transfer targets.
     stopping: Vec<StoreId>,
     /// The transfer attempts for each region.
-    tried: BTreeMap<RegionId, Tried>,
+    attempts: BTreeMap<RegionId, Attempts>,
     /// Whether [`Output::LeadersDrained`] has been emitted.
     is_reported: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Tried {
-    times: u32,
+struct Attempts {
+    count: u32,
     /// The tick of the last attempt.
     at: u64,
 }
 
 impl LeaderDrain {
     pub(super) fn new(stopping: Vec<StoreId>) -> LeaderDrain {
-        LeaderDrain { stopping, tried: BTreeMap::new(), is_reported: false }
+        LeaderDrain { stopping, attempts: BTreeMap::new(), is_reported: false }
     }
 
     /// Starts transfers for the remaining leaders, and reports when the drain is done. Called on
     /// every tick.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, hibernator: &mut Hibernator) {
-        let silence = u64::from(cx.config.core.election_ticks);
+        let timeout = u64::from(cx.config.core.election_ticks);
         let mut in_flight = 0;
         let mut next: Vec<RegionId> = Vec::new();
         for (region_id, peer) in &cx.peers {
-            if peer.node.is_handing_over() {
+            if peer.node.is_transferring_leader() {
                 in_flight += 1;
-            } else if peer.leads() && self.can_transfer(peer, cx.config.store_id, silence) {
+            } else if peer.is_leader() && self.can_transfer(peer, cx.config.store_id, timeout) {
                 next.push(*region_id);
             }
         }
-        let is_over = in_flight == 0 && next.is_empty() && !self.awaits_successors(cx);
+        let is_done = in_flight == 0 && next.is_empty() && !self.awaits_successors(cx);
         next.sort_unstable();
         next.truncate(IN_FLIGHT_MAX.saturating_sub(in_flight));
         for region_id in next {
-            let tried = self.tried.entry(region_id).or_default();
-            *tried = Tried { times: tried.times + 1, at: cx.ticks };
+            let attempts = self.attempts.entry(region_id).or_default();
+            *attempts = Attempts { count: attempts.count + 1, at: cx.ticks };
             hibernator.wake(cx, region_id);
             if let Some(peer) = cx.peers.get_mut(&region_id) {
-                peer.hand_over(&self.stopping);
+                peer.transfer_leader_away(&self.stopping);
             }
         }
-        if is_over && !self.is_reported {
+        if is_done && !self.is_reported {
             self.is_reported = true;
-            let handed = self.tried.keys().filter_map(|id| cx.peers.get(id));
-            let gone = handed.filter(|peer| is_led_elsewhere(peer)).count();
-            let stayed = self.tried.len() - gone;
-            cx.out.push(Output::HandedOver { gone, stayed });
+            let attempted = self.attempts.keys().filter_map(|id| cx.peers.get(id));
+            let transferred = attempted.filter(|peer| is_led_elsewhere(peer)).count();
+            let remaining = self.attempts.len() - transferred;
+            cx.out.push(Output::LeadersDrained { transferred, remaining });
         }
     }
 
     /// Returns whether the region has attempts left and a responsive voter on a store that stays
     /// up.
-    fn can_transfer(&self, peer: &Peer, own: StoreId, silence: u64) -> bool {
-        let times = self.tried.get(&peer.region_id()).map_or(0, |tried| tried.times);
-        let is_there = |id: u64| {
+    fn can_transfer(&self, peer: &Peer, own: StoreId, timeout: u64) -> bool {
+        let count = self.attempts.get(&peer.region_id()).map_or(0, |attempts| attempts.count);
+        let is_responsive = |id: u64| {
             let mut members = peer.node.peers();
-            members.any(|member| member.id == id && member.silent_ticks < silence)
+            members.any(|member| member.id == id && member.ticks_since_contact < timeout)
         };
         let can_lead = |member: &Member| {
             let is_elsewhere = member.store_id != own && !self.stopping.contains(&member.store_id);
-            is_elsewhere && member.role != PeerRole::Learner && is_there(member.id.0)
+            is_elsewhere && member.role != PeerRole::Learner && is_responsive(member.id.0)
         };
-        times < TRIES && !peer.lifecycle.is_removed() && peer.region.peers.iter().any(can_lead)
+        count < ATTEMPTS_MAX
+            && !peer.lifecycle.is_removed()
+            && peer.region.peers.iter().any(can_lead)
     }
 
     /// Returns whether any transferred region still has no known leader or has pending proposals.
     /// The drain waits at most two election timeouts for each region.
     fn awaits_successors<A>(&self, cx: &Context<A>) -> bool {
         let timeout = 2 * u64::from(cx.config.core.election_ticks);
-        self.tried.iter().any(|(region_id, tried)| {
-            let Some(peer) = cx.peers.get(region_id).filter(|peer| !peer.leads()) else {
+        self.attempts.iter().any(|(region_id, attempts)| {
+            let Some(peer) = cx.peers.get(region_id).filter(|peer| !peer.is_leader()) else {
                 return false;
             };
             let is_settled = is_led_elsewhere(peer) && !peer.has_proposals();
-            !is_settled && cx.ticks < tried.at + timeout
+            !is_settled && cx.ticks < attempts.at + timeout
         })
     }
 }
 
 fn is_led_elsewhere(peer: &Peer) -> bool {
-    !peer.leads() && peer.node.role().leader != 0
+    !peer.is_leader() && peer.node.role().leader != 0
 }

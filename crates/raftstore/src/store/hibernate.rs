@@ -23,14 +23,14 @@ use types::{Bytes, Peer as Member, RegionId, StoreId};
 use super::{Context, RegionMap};
 use crate::{
     config::StoreConfig,
-    message::{Asleep, MessageBody, StoreMessage},
+    message::{HibernateNotice, MessageBody, StoreMessage},
     peer::Peer,
 };
 
 /// The number of awake regions above which the idle timeout shrinks, down to a single tick. This
 /// bounds the total cost of idle regions regardless of their number. On a store with few regions,
 /// leaders stay awake longer and keep their leases.
-const AWAKE_CHEAP: u64 = 128;
+const AWAKE_THRESHOLD: u64 = 128;
 
 /// The number of ticks that a follower has to finish its work after its leader hibernates. After
 /// that, it wakes the leader.
@@ -49,7 +49,7 @@ pub(crate) struct Hibernator {
     /// The number of hibernated regions shared with each other store.
     partners: BTreeMap<StoreId, usize>,
     /// The tick of the last message from each store.
-    heard: BTreeMap<StoreId, u64>,
+    last_contact: BTreeMap<StoreId, u64>,
     /// The start key of the last region that `wake_unconfirmed` checked.
     scan_cursor: Option<Bytes>,
     /// Recently woken regions that still hold their buffers, each with the tick of its next shrink
@@ -64,22 +64,22 @@ impl Hibernator {
     }
 
     /// Records that a message from `store` arrived at the tick `now`.
-    pub(super) fn hear(&mut self, store: StoreId, now: u64) {
-        self.heard.insert(store, now);
+    pub(super) fn record_contact(&mut self, store: StoreId, now: u64) {
+        self.last_contact.insert(store, now);
     }
 
-    fn silence(&self, store: StoreId, now: u64) -> u64 {
-        self.heard.get(&store).map_or(u64::MAX, |heard| now - heard)
+    fn ticks_since_contact(&self, store: StoreId, now: u64) -> u64 {
+        self.last_contact.get(&store).map_or(u64::MAX, |last_contact| now - last_contact)
     }
 
     /// Returns whether `store` has sent a message within the store timeout.
-    pub(super) fn hears(&self, config: &StoreConfig, now: u64, store: StoreId) -> bool {
-        self.silence(store, now) < config.silence_ticks
+    pub(super) fn is_reachable(&self, config: &StoreConfig, now: u64, store: StoreId) -> bool {
+        self.ticks_since_contact(store, now) < config.store_timeout_ticks
     }
 
     /// Returns whether the stores of all other members of the peer's region are reachable.
-    pub(super) fn hears_all(&self, config: &StoreConfig, now: u64, peer: &Peer) -> bool {
-        other_stores(peer, config.store_id).all(|store| self.hears(config, now, store))
+    pub(super) fn are_all_reachable(&self, config: &StoreConfig, now: u64, peer: &Peer) -> bool {
+        other_stores(peer, config.store_id).all(|store| self.is_reachable(config, now, store))
     }
 
     fn add(&mut self, leader: StoreId, others: impl Iterator<Item = StoreId>, now: u64) {
@@ -88,13 +88,13 @@ impl Hibernator {
             *self.partners.entry(store).or_default() += 1;
             // The other store hibernates the region at the same time and has not pinged yet, so
             // restart its timeout.
-            self.heard.insert(store, now);
+            self.last_contact.insert(store, now);
         }
     }
 
     fn remove(&mut self, leader: StoreId, others: impl Iterator<Item = StoreId>) {
-        take_one(&mut self.by_leader, leader);
-        others.for_each(|store| take_one(&mut self.partners, store));
+        decrement(&mut self.by_leader, leader);
+        others.for_each(|store| decrement(&mut self.partners, store));
     }
 
     /// Wakes a peer for a request, or for a message that is not from its leader.
@@ -103,7 +103,7 @@ impl Hibernator {
         // Wake the leader too, so that the follower gets a heartbeat before its election timeout.
         if !peer.hibernation.is_awake()
             && let Some(to) = peer.find(peer.node.role().leader)
-            && !peer.leads()
+            && !peer.is_leader()
         {
             cx.out.push(peer.message_to(to, MessageBody::Wake));
         }
@@ -116,27 +116,27 @@ impl Hibernator {
         let Some(peer) = cx.peers.get_mut(&region_id) else { return };
         if let Some(leader) = peer.hibernation.wake() {
             self.remove(leader, other_stores(peer, cx.config.store_id));
-            cx.awake.note(region_id);
+            cx.awake.push(region_id);
         }
-        cx.dirty.note(region_id);
+        cx.dirty.push(region_id);
     }
 
     fn hibernate<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
         let peer = cx.peers.get_mut(&region_id).filter(|peer| !peer.hibernation.is_hibernated());
         let Some(peer) = peer else { return };
         let Some(leader) = peer.find(peer.node.role().leader) else { return };
-        peer.node.rest();
+        peer.node.hibernate();
         if peer.hibernation.hibernate(leader.store_id, cx.ticks) {
             peer.shrink();
-            cx.log.rest(region_id.0);
+            cx.log.evict_cache(region_id.0);
         } else if peer.hibernation.schedule_shrink() {
             self.shrink_checks.push_back((cx.ticks + SHRINK_TICKS, region_id));
         }
         let others = other_stores(peer, cx.config.store_id);
         self.add(leader.store_id, others, cx.ticks);
         // The leader has given up its lease, so its view must be published again.
-        if peer.leads() {
-            cx.dirty.note(region_id);
+        if peer.is_leader() {
+            cx.dirty.push(region_id);
         }
     }
 
@@ -149,7 +149,7 @@ impl Hibernator {
             match peer.hibernation.check_shrink() {
                 Some(true) => {
                     peer.shrink();
-                    cx.log.rest(region_id.0);
+                    cx.log.evict_cache(region_id.0);
                 }
                 Some(false) => self.shrink_checks.push_back((now + SHRINK_TICKS, region_id)),
                 // The peer that scheduled the check was destroyed.
@@ -160,18 +160,18 @@ impl Hibernator {
 
     /// Hibernates the given idle leaders and notifies their followers, with one message per store.
     pub(super) fn hibernate_leaders<A>(&mut self, cx: &mut Context<A>, idle: Vec<RegionId>) {
-        let mut told = BTreeMap::<StoreId, Vec<Asleep>>::new();
+        let mut notices = BTreeMap::<StoreId, Vec<HibernateNotice>>::new();
         for region_id in idle {
             let Some(peer) = cx.peers.get(&region_id) else { continue };
             let (term, index) = (peer.node.term(), peer.node.last_index());
             for to in peer.region.peers.iter().filter(|member| member.id != peer.id) {
-                let asleep = Asleep { region_id, from: peer.id, to: to.id, term, index };
-                told.entry(to.store_id).or_default().push(asleep);
+                let notice = HibernateNotice { region_id, from: peer.id, to: to.id, term, index };
+                notices.entry(to.store_id).or_default().push(notice);
             }
             self.hibernate(cx, region_id);
         }
-        for (store, regions) in told {
-            cx.send_to_store(store, MessageBody::Sleep { regions });
+        for (store, regions) in notices {
+            cx.send_to_store(store, MessageBody::Hibernate { regions });
         }
     }
 
@@ -180,19 +180,19 @@ impl Hibernator {
         &mut self,
         cx: &mut Context<A>,
         store_id: StoreId,
-        asleep: Asleep,
+        notice: HibernateNotice,
     ) {
-        let Asleep { region_id, from, to, .. } = asleep;
+        let HibernateNotice { region_id, from, to, .. } = notice;
         let Some(peer) = cx.peers.get_mut(&region_id).filter(|peer| peer.id == to) else { return };
-        if !follows(peer, asleep) {
+        if !is_caught_up(peer, notice) {
             let leader = Member { id: from, store_id, ..Member::default() };
             cx.out.push(peer.message_to(leader, MessageBody::Wake));
             return;
         }
         // A leader hibernates only when its whole log is committed.
-        peer.node.learn_commit(asleep.index);
+        peer.node.learn_commit(notice.index);
         peer.hibernation.prepare();
-        cx.dirty.note(region_id);
+        cx.dirty.push(region_id);
         self.try_hibernate(cx, region_id);
     }
 
@@ -217,18 +217,22 @@ impl Hibernator {
                 cx.send_to_store(store, MessageBody::Ping);
             }
         }
-        let limit = cx.config.silence_ticks;
+        let limit = cx.config.store_timeout_ticks;
         let own = cx.config.store_id;
         let leaders = self.by_leader.keys().filter(|store| **store != own);
-        let silent = leaders.filter(|store| limit <= self.silence(**store, now));
-        let silent: Vec<StoreId> = silent.copied().collect();
-        if !silent.is_empty() {
+        let unreachable = leaders.filter(|store| limit <= self.ticks_since_contact(**store, now));
+        let unreachable: Vec<StoreId> = unreachable.copied().collect();
+        if !unreachable.is_empty() {
             let mut woken = Vec::new();
             for (region_id, peer) in &mut cx.peers {
-                if peer.hibernation.leader_store().is_some_and(|leader| silent.contains(&leader)) {
+                if peer
+                    .hibernation
+                    .leader_store()
+                    .is_some_and(|leader| unreachable.contains(&leader))
+                {
                     // Count the time since the store's last message towards the follower's election
                     // timeout.
-                    peer.node.hear_silence(u32::try_from(limit).unwrap_or(u32::MAX));
+                    peer.node.add_missed_ticks(u32::try_from(limit).unwrap_or(u32::MAX));
                     woken.push(*region_id);
                 }
             }
@@ -242,15 +246,15 @@ impl Hibernator {
     /// Wakes hibernated followers whose leader has not been confirmed recently (`resolved.rs`). The
     /// scan is incremental, and visits each region once per recheck period.
     fn wake_unconfirmed<A>(&mut self, cx: &mut Context<A>, regions: &RegionMap) {
-        let (period, own) = (cx.config.doze_ticks.max(1), cx.config.store_id);
-        let share = cx.peers.len().div_ceil(usize::try_from(period).unwrap_or(usize::MAX));
+        let (period, own) = (cx.config.hibernate_recheck_ticks.max(1), cx.config.store_id);
+        let batch_size = cx.peers.len().div_ceil(usize::try_from(period).unwrap_or(usize::MAX));
         let after = self.scan_cursor.take();
         let (mut last, mut due) = (None, Vec::new());
-        for (start, region_id) in regions.after(after.as_deref()).take(share) {
+        for (start, region_id) in regions.after(after.as_deref()).take(batch_size) {
             last = Some(start.clone());
             let Some(peer) = cx.peers.get(&region_id) else { continue };
-            let follows = peer.hibernation.leader_store().is_some_and(|leader| leader != own);
-            if follows && peer.hibernation.confirmed_at() + period <= cx.ticks {
+            let is_follower = peer.hibernation.leader_store().is_some_and(|leader| leader != own);
+            if is_follower && peer.hibernation.confirmed_at() + period <= cx.ticks {
                 due.push(region_id);
             }
         }
@@ -262,12 +266,13 @@ impl Hibernator {
 /// Returns the number of idle ticks after which a region hibernates, given the number of awake
 /// regions. 0 means never.
 pub(super) fn idle_timeout(config: &StoreConfig, awake: usize) -> u32 {
-    let (most, awake) = (u64::from(config.sleep_ticks), (awake as u64).max(AWAKE_CHEAP));
-    let timeout = most * AWAKE_CHEAP.pow(2) / awake.pow(2);
+    let (max_ticks, awake) =
+        (u64::from(config.hibernate_ticks), (awake as u64).max(AWAKE_THRESHOLD));
+    let timeout = max_ticks * AWAKE_THRESHOLD.pow(2) / awake.pow(2);
     // Staying awake only until the next heartbeat would just add a heartbeat exchange, so hibernate
     // after one tick instead.
-    let is_worth_it = u64::from(config.core.heartbeat_ticks) < timeout;
-    u32::try_from(if is_worth_it { timeout } else { most.min(1) }).unwrap_or(u32::MAX)
+    let outlasts_heartbeat = u64::from(config.core.heartbeat_ticks) < timeout;
+    u32::try_from(if outlasts_heartbeat { timeout } else { max_ticks.min(1) }).unwrap_or(u32::MAX)
 }
 
 /// Returns whether a peer is a leader that has been idle for `timeout` ticks, with all members
@@ -275,26 +280,26 @@ pub(super) fn idle_timeout(config: &StoreConfig, awake: usize) -> u32 {
 pub(super) fn is_idle(config: &StoreConfig, timeout: u32, peer: &Peer) -> bool {
     if timeout == 0
         || peer.hibernation.idle_ticks() < timeout
-        || !peer.leads()
+        || !peer.is_leader()
         || !peer.is_quiescent()
     {
         return false;
     }
     let last = peer.node.last_index();
-    let silence = u64::from(config.core.election_ticks);
+    let election_timeout = u64::from(config.core.election_ticks);
     let mut members = peer.node.peers().filter(|member| member.id != peer.id.0);
     members.all(|member| {
         member.kind == ProgressKind::Replicate
             && member.matched == last
-            && member.silent_ticks < silence
+            && member.ticks_since_contact < election_timeout
     })
 }
 
 /// Returns whether a peer follows the leader that sent `notice`, with the same term and last index.
-fn follows(peer: &Peer, asleep: Asleep) -> bool {
+fn is_caught_up(peer: &Peer, notice: HibernateNotice) -> bool {
     peer.node.role().role == RoleKind::Follower
-        && peer.node.role().leader == asleep.from.0
-        && (peer.node.term(), peer.node.last_index()) == (asleep.term, asleep.index)
+        && peer.node.role().leader == notice.from.0
+        && (peer.node.term(), peer.node.last_index()) == (notice.term, notice.index)
 }
 
 /// Returns the heartbeat that a hibernation notice implies, if the follower is not in sync with its
@@ -302,10 +307,11 @@ fn follows(peer: &Peer, asleep: Asleep) -> bool {
 pub(super) fn missed_heartbeat<A>(
     cx: &Context<A>,
     store_id: StoreId,
-    asleep: Asleep,
+    notice: HibernateNotice,
 ) -> Option<StoreMessage> {
-    let Asleep { region_id, from, to, term, index } = asleep;
-    let peer = cx.peers.get(&region_id).filter(|peer| peer.id == to && !follows(peer, asleep))?;
+    let HibernateNotice { region_id, from, to, term, index } = notice;
+    let peer =
+        cx.peers.get(&region_id).filter(|peer| peer.id == to && !is_caught_up(peer, notice))?;
     let body = RaftBody::Heartbeat { commit: index, round: 0 };
     let message = Message { from: from.0, to: to.0, term, body };
     Some(StoreMessage {
@@ -323,7 +329,7 @@ fn other_stores(peer: &Peer, own: StoreId) -> impl Iterator<Item = StoreId> {
     stores.filter(move |store| *store != own)
 }
 
-fn take_one(counts: &mut BTreeMap<StoreId, usize>, store: StoreId) {
+fn decrement(counts: &mut BTreeMap<StoreId, usize>, store: StoreId) {
     match counts.get_mut(&store) {
         Some(1) => drop(counts.remove(&store)),
         Some(count) => *count -= 1,

@@ -17,7 +17,8 @@ use crate::{
 };
 
 impl<A> Store<A> {
-    /// Creates a peer from the state in the log. The peer is uninitialized if `region` has no members.
+    /// Creates a peer from the state in the log. The peer is uninitialized if `region` has no
+    /// members.
     pub(crate) fn create_peer(
         &mut self,
         id: PeerId,
@@ -30,12 +31,13 @@ impl<A> Store<A> {
         if peer.lifecycle.is_initialized() {
             self.regions.insert(&peer.region);
         }
-        self.cx.awake.note(region_id);
-        self.cx.dirty.note(region_id);
+        self.cx.awake.push(region_id);
+        self.cx.dirty.push(region_id);
         Ok(self.cx.peers.entry(region_id).insert_entry(Box::new(peer)).into_mut())
     }
 
-    /// Creates a peer whose data is in the engine up to `applied`, and registers it with the applier.
+    /// Creates a peer whose data is in the engine up to `applied`, and registers it with the
+    /// applier.
     pub(crate) fn restore_peer(
         &mut self,
         region: Arc<Region>,
@@ -64,8 +66,8 @@ impl<A> Store<A> {
         let Some(peer) = self.stop_peer(region_id) else { return };
         let (own, is_initialized) = (peer.member(), peer.lifecycle.is_initialized());
         if let Some(snapshot) = peer.lifecycle.installing() {
-            // The applier may be installing the snapshot. It may also still apply an earlier split, which creates regions
-            // in the peer's old range.
+            // The applier may be installing the snapshot. It may also still apply an earlier split,
+            // which creates regions in the peer's old range.
             let old_range = is_initialized.then(|| peer.region.range.clone());
             self.remove_data(with_own(snapshot.region.clone(), own), snapshot.applied, old_range);
         } else if is_initialized {
@@ -81,14 +83,15 @@ impl<A> Store<A> {
         self.hibernator.wake(&mut self.cx, region_id);
         let mut peer = self.cx.peers.remove(&region_id)?;
         peer.abort_requests(&mut self.cx.out);
-        self.cx.out.push(Output::Gone { region_id });
+        self.cx.out.push(Output::PeerStopped { region_id });
         self.regions.remove(&peer.region);
         peer.drop_snapshot(&mut self.cx.out);
         self.snapshots.cancel_sends(region_id);
         Some(peer)
     }
 
-    /// Replaces a region's data with a tombstone. Its range and `old_range` stay reserved until that is durable.
+    /// Replaces a region's data with a tombstone. Its range and `old_range` stay reserved until
+    /// that is durable.
     pub(crate) fn remove_data(
         &mut self,
         region: Region,

@@ -20,7 +20,7 @@ use types::{
 use super::{Output, Store, hibernate};
 use crate::{
     error::{Error, Result},
-    known_ids::is_another,
+    known_ids::is_id_collision,
     message::{MessageBody, StoreMessage},
     peer::{
         Peer,
@@ -36,35 +36,35 @@ impl<A> Store<A> {
         if message.to.store_id != self.cx.config.store_id {
             return Ok(());
         }
-        self.hibernator.hear(message.from.store_id, self.cx.ticks);
+        self.hibernator.record_contact(message.from.store_id, self.cx.ticks);
         if self.regions.destroying(region_id).is_some() {
             return Ok(());
         }
         match message.body {
             MessageBody::Raft { .. } => return self.on_raft(message),
-            MessageBody::Gone { region } => {
+            MessageBody::PeerRemoved { region } => {
                 self.hibernator.wake(&mut self.cx, region_id);
-                self.on_gone(message.from.id, message.to.id, &region);
+                self.on_peer_removed(message.from.id, message.to.id, &region);
             }
-            MessageBody::AmIMember => {
+            MessageBody::CheckStalePeer => {
                 self.hibernator.wake(&mut self.cx, region_id);
-                self.on_am_i_member(&message)?;
+                self.on_check_stale_peer(&message)?;
             }
             MessageBody::Ping => {}
-            MessageBody::Sleep { regions } => {
-                for asleep in regions {
+            MessageBody::Hibernate { regions } => {
+                for notice in regions {
                     let from = message.from.store_id;
-                    if let Some(heartbeat) = hibernate::missed_heartbeat(&self.cx, from, asleep) {
+                    if let Some(heartbeat) = hibernate::missed_heartbeat(&self.cx, from, notice) {
                         self.on_raft(heartbeat)?;
                     }
-                    self.hibernator.on_leader_hibernated(&mut self.cx, from, asleep);
+                    self.hibernator.on_leader_hibernated(&mut self.cx, from, notice);
                 }
             }
             MessageBody::Wake => {
                 self.hibernator.wake(&mut self.cx, region_id);
                 // Check whether the sender is stale. A peer that was removed while hibernated sends
                 // nothing else until its next periodic wake-up.
-                self.on_am_i_member(&message)?;
+                self.on_check_stale_peer(&message)?;
             }
             MessageBody::ReadAt { message: raft, ts } => {
                 let body = MessageBody::Raft { message: raft, range: KeyRange::default() };
@@ -73,14 +73,19 @@ impl<A> Store<A> {
                     return self.on_message(message);
                 }
             }
-            MessageBody::Resolve { ts, regions } => {
-                self.resolver.on_claims(&mut self.cx, message.from.store_id, ts, regions);
+            MessageBody::CheckLeader { ts, regions } => {
+                self.resolver.on_check_leader(&mut self.cx, message.from.store_id, ts, regions);
             }
-            MessageBody::Agree { ts, but } => {
-                self.resolver.on_agreement(&mut self.cx, message.from.store_id, ts, but);
+            MessageBody::CheckLeaderResponse { ts, except } => {
+                self.resolver.on_check_leader_response(
+                    &mut self.cx,
+                    message.from.store_id,
+                    ts,
+                    except,
+                );
             }
-            MessageBody::Resolved { ts, but } => {
-                self.resolver.on_resolved(&mut self.cx, message.from.store_id, ts, &but);
+            MessageBody::Resolved { ts, except } => {
+                self.resolver.on_resolved(&mut self.cx, message.from.store_id, ts, &except);
             }
         }
         Ok(())
@@ -90,13 +95,13 @@ impl<A> Store<A> {
     fn on_raft(&mut self, message: StoreMessage) -> Result<()> {
         let region_id = message.region_id;
         if let Some(peer) = self.cx.peers.get(&region_id) {
-            if is_of_another(peer, &message) {
+            if is_from_colliding_region(peer, &message) {
                 sometimes!("store: message is for a different region with the same ID");
                 return Ok(());
             }
             if message.to.id < peer.id {
                 // The message is for an older peer of this region on this store.
-                self.tell_gone(&message);
+                self.notify_if_removed(&message);
                 return Ok(());
             }
             if peer.id < message.to.id {
@@ -117,8 +122,8 @@ impl<A> Store<A> {
             return Ok(());
         }
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
-        if let Some(gone) = gone_message(&message, &peer.region) {
-            self.cx.out.push(gone);
+        if let Some(notice) = removal_notice(&message, &peer.region) {
+            self.cx.out.push(notice);
             return Ok(());
         }
         let MessageBody::Raft { message: raft, .. } = message.body else { return Ok(()) };
@@ -141,15 +146,15 @@ impl<A> Store<A> {
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
         let (idle, is_hibernated) =
             (peer.hibernation.idle_ticks(), peer.hibernation.is_hibernated());
-        let beats =
+        let is_heartbeat =
             matches!(raft.body, RaftBody::Heartbeat { .. } | RaftBody::HeartbeatResponse { .. });
         // A heartbeat response can arrive after the leader has hibernated, and must not wake it.
         let is_late = is_hibernated && matches!(raft.body, RaftBody::HeartbeatResponse { .. });
-        let is_answer = matches!(raft.body, RaftBody::AppendResponse { .. });
-        let is_led = is_from_leader(&raft.body) && peer.node.term() <= raft.term;
+        let is_append_response = matches!(raft.body, RaftBody::AppendResponse { .. });
+        let is_from_current_leader = is_from_leader(&raft.body) && peer.node.term() <= raft.term;
         // A removed learner never forgets its last leader, so staleness is detected by the time
         // since the last leader message.
-        if is_led {
+        if is_from_current_leader {
             peer.leaderless_ticks = 0;
         }
         match peer.node.step(raft) {
@@ -161,21 +166,21 @@ impl<A> Store<A> {
             Err(_) => {}
         }
         if is_late {
-            self.cx.dirty.note(region_id);
+            self.cx.dirty.push(region_id);
             return Ok(());
         }
-        if is_answer && !is_hibernated && !peer.node.has_ready() {
+        if is_append_response && !is_hibernated && !peer.node.has_ready() {
             // The response changed nothing, for example because a quorum had already acknowledged
             // the entry.
             peer.hibernation.set_idle_ticks(0);
             return Ok(());
         }
-        if is_led {
+        if is_from_current_leader {
             self.hibernator.wake_quietly(&mut self.cx, region_id);
         } else {
             self.hibernator.wake(&mut self.cx, region_id);
         }
-        if beats && let Some(peer) = self.cx.peers.get_mut(&region_id) {
+        if is_heartbeat && let Some(peer) = self.cx.peers.get_mut(&region_id) {
             // Heartbeats do not count as activity, so restore the idle tick count.
             peer.hibernation.set_idle_ticks(idle);
         }
@@ -199,9 +204,9 @@ impl<A> Store<A> {
             }
             // Never recreate a removed peer. Peer IDs are not reused, and newer peers have higher
             // IDs.
-            if found.buries(message.to.id, self.cx.config.store_id) {
+            if found.is_tombstone_for(message.to.id, self.cx.config.store_id) {
                 sometimes!("store: message to a tombstoned peer is rejected");
-                self.cx.out.extend(gone_message(message, &found.region));
+                self.cx.out.extend(removal_notice(message, &found.region));
                 return Ok(false);
             }
         }
@@ -214,8 +219,8 @@ impl<A> Store<A> {
             self.keep_early_vote(message);
             return Ok(false);
         }
-        let asks = matches!(body, RaftBody::Vote { .. } | RaftBody::PreVote { .. });
-        if !is_from_leader(body) && !asks {
+        let is_vote_request = matches!(body, RaftBody::Vote { .. } | RaftBody::PreVote { .. });
+        if !is_from_leader(body) && !is_vote_request {
             return Ok(false);
         }
         let region = Arc::new(Region { id: region_id, ..Region::default() });
@@ -228,7 +233,7 @@ impl<A> Store<A> {
     fn keep_early_vote(&mut self, message: &StoreMessage) {
         let MessageBody::Raft { message: raft, .. } = &message.body else { return };
         if matches!(raft.body, RaftBody::Vote { .. } | RaftBody::PreVote { .. }) {
-            if self.cx.config.early_messages_max <= self.early_votes.len() {
+            if self.cx.config.early_votes_max <= self.early_votes.len() {
                 self.early_votes.pop_front();
             }
             sometimes!("store: early vote request is buffered");
@@ -251,25 +256,25 @@ impl<A> Store<A> {
     /// A voter does not trust a notice from a learner, and asks the voters instead. The learner may
     /// have learned of the change from a leader that removed itself. The other voters may then not
     /// know of it yet, and may still need this peer's vote.
-    fn on_gone(&mut self, from: PeerId, peer_id: PeerId, region: &Region) {
+    fn on_peer_removed(&mut self, from: PeerId, peer_id: PeerId, region: &Region) {
         let Some(peer) = self.cx.peers.get_mut(&region.id) else { return };
         let is_later = peer.region.epoch.conf_ver < region.epoch.conf_ver;
         let is_member = region.peers.iter().any(|member| member.id == peer_id);
-        let is_another = is_another(&peer.region, &region.range.start);
+        let is_collision = is_id_collision(&peer.region, &region.range.start);
         if peer.id != peer_id
             || !is_later
             || is_member
-            || is_another
+            || is_collision
             || peer.lifecycle.installing().is_some()
         {
             return;
         }
         let learner = |member: &&Member| member.role == PeerRole::Learner;
-        let is_told_by_learner = region.peers.iter().filter(learner).any(|peer| peer.id == from);
-        if is_told_by_learner && peer.member().role != PeerRole::Learner {
+        let is_from_learner = region.peers.iter().filter(learner).any(|peer| peer.id == from);
+        if is_from_learner && peer.member().role != PeerRole::Learner {
             let voters = region.peers.iter().filter(|member| !learner(member));
             peer.addresses.extend(voters.map(|member| (member.id, *member)));
-            self.ask_membership(region.id);
+            self.check_stale(region.id);
             return;
         }
         sometimes!("store: peer learns of its removal from another peer");
@@ -283,13 +288,13 @@ impl<A> Store<A> {
     /// applying it, so the removal is durable. An uninitialized peer has no configuration of its
     /// own. It was a member at `max_seen_conf_ver`, so any later configuration without it proves
     /// its removal.
-    pub(super) fn on_region_known(&mut self, region: &Region) {
+    pub(super) fn on_region_fetched(&mut self, region: &Region) {
         let Some(peer) = self.cx.peers.get(&region.id) else { return };
         let known = peer.region.epoch.conf_ver.max(peer.max_seen_conf_ver);
         let is_member = region.peers.iter().any(|member| member.id == peer.id);
-        let is_another = is_another(&peer.region, &region.range.start);
+        let is_collision = is_id_collision(&peer.region, &region.range.start);
         let is_later = 0 < known && known < region.epoch.conf_ver;
-        if !is_later || is_member || is_another || peer.lifecycle.installing().is_some() {
+        if !is_later || is_member || is_collision || peer.lifecycle.installing().is_some() {
             return;
         }
         sometimes!("store: peer learns of its removal from the scheduler");
@@ -315,21 +320,21 @@ impl<A> Store<A> {
 
     /// Notifies the sender if it has been removed, according to the local peer or the region's
     /// tombstone.
-    fn on_am_i_member(&mut self, message: &StoreMessage) -> Result<()> {
+    fn on_check_stale_peer(&mut self, message: &StoreMessage) -> Result<()> {
         if self.cx.peers.contains_key(&message.region_id) {
-            self.tell_gone(message);
+            self.notify_if_removed(message);
             return Ok(());
         }
         let snapshot = self.cx.engine.snapshot()?;
         if let Some(found) = state::region_state(&*snapshot, message.region_id)? {
-            self.cx.out.extend(gone_message(message, &found.region));
+            self.cx.out.extend(removal_notice(message, &found.region));
         }
         Ok(())
     }
 
     /// Asks the region's other members whether the local peer was removed. Also asks the scheduler,
     /// in case none of those members exist any more.
-    pub(super) fn ask_membership(&mut self, region_id: RegionId) {
+    pub(super) fn check_stale(&mut self, region_id: RegionId) {
         if mutant!("nobody_asks_whether_it_is_a_member") {
             return;
         }
@@ -337,26 +342,26 @@ impl<A> Store<A> {
         sometimes!("store: leaderless peer checks whether it is stale");
         let others = peer.region.peers.iter().chain(peer.addresses.values());
         for to in others.filter(|member| member.id != peer.id) {
-            self.cx.out.push(peer.message_to(*to, MessageBody::AmIMember));
+            self.cx.out.push(peer.message_to(*to, MessageBody::CheckStalePeer));
         }
-        self.cx.out.push(Output::AskRegion { region_id });
+        self.cx.out.push(Output::FetchRegion { region_id });
     }
 
     /// Notifies the sender if the local peer knows that the sender was removed.
-    fn tell_gone(&mut self, message: &StoreMessage) {
+    fn notify_if_removed(&mut self, message: &StoreMessage) {
         let peer = self.cx.peers.get(&message.region_id);
-        self.cx.out.extend(peer.and_then(|peer| gone_message(message, &peer.region)));
+        self.cx.out.extend(peer.and_then(|peer| removal_notice(message, &peer.region)));
     }
 }
 
 /// Returns whether a message comes from a different region with the same ID. This is detectable
 /// only if the sender is initialized and the message is of a type that carries the region's range.
-fn is_of_another(peer: &Peer, message: &StoreMessage) -> bool {
+fn is_from_colliding_region(peer: &Peer, message: &StoreMessage) -> bool {
     match &message.body {
         MessageBody::Raft { message: raft, range } => {
             message.epoch != RegionEpoch::default()
                 && may_create_peer(&raft.body)
-                && is_another(&peer.region, &range.start)
+                && is_id_collision(&peer.region, &range.start)
         }
         _ => false,
     }
@@ -364,12 +369,12 @@ fn is_of_another(peer: &Peer, message: &StoreMessage) -> bool {
 
 /// Returns a removal notice for the sender, if `region` is newer than the sender's epoch and
 /// excludes the sender. An uninitialized region has `conf_ver` 0, so it never yields a notice.
-fn gone_message<A>(message: &StoreMessage, region: &Region) -> Option<Output<A>> {
+fn removal_notice<A>(message: &StoreMessage, region: &Region) -> Option<Output<A>> {
     let is_removed = message.epoch.conf_ver < region.epoch.conf_ver
         && region.peers.iter().all(|peer| peer.id != message.from.id);
     is_removed.then(|| {
         let StoreMessage { region_id, from, to, .. } = *message;
-        let (epoch, body) = (region.epoch, MessageBody::Gone { region: region.clone() });
+        let (epoch, body) = (region.epoch, MessageBody::PeerRemoved { region: region.clone() });
         Output::Send(Box::new(StoreMessage { region_id, from: to, to: from, epoch, body }))
     })
 }

@@ -44,7 +44,7 @@ use crate::{
 
 pub use crate::{
     events::{Input, Output},
-    request::{DiskRoom, Request, RequestKind, Response, Token},
+    request::{DiskSpace, Request, RequestKind, Response, Token},
 };
 pub(crate) use lifecycle::initial_log;
 pub use open::bootstrap;
@@ -79,7 +79,7 @@ pub struct Store<A> {
     pub(crate) after_sync: Vec<AfterSync>,
     /// Actions that wait for the engine sync in progress.
     syncing: Option<Vec<AfterSync>>,
-    disk_room: DiskRoom,
+    disk_space: DiskSpace,
     pub(crate) hibernator: hibernate::Hibernator,
     reporter: reports::Reporter,
     split_checker: split_checker::SplitChecker,
@@ -117,7 +117,7 @@ impl<A> Store<A> {
         let cx = &mut self.cx;
         match input {
             Input::Tick => self.tick(),
-            Input::TimeLost => self.expire_leases(),
+            Input::TicksMissed => self.expire_leases(),
             Input::Message(message) => self.on_message(*message)?,
             Input::Request(request) => self.on_request(request)?,
             Input::LogSynced(ticket) => {
@@ -130,22 +130,22 @@ impl<A> Store<A> {
                 }
             }
             Input::EngineSynced => self.on_engine_synced()?,
-            Input::DiskRoom(room) => self.disk_room = room,
+            Input::DiskSpace(space) => self.disk_space = space,
             Input::ReportAll => self.reporter.report_all(cx, &mut self.split_checker),
-            Input::HandOver { stopping } => {
+            Input::DrainLeaders { stopping } => {
                 self.drain.insert(drain::LeaderDrain::new(stopping)).tick(cx, &mut self.hibernator);
             }
-            Input::RegionKnown(region) => self.on_region_known(&region),
-            Input::Resolve { since, ts, held } => {
-                let held = resolved::held_regions(&self.regions, &held);
-                self.resolver.on_resolve(cx, self.reporter.led_regions(), since, ts, &held);
+            Input::RegionFetched(region) => self.on_region_fetched(&region),
+            Input::LocksScanned { since, ts, locked } => {
+                let locked = resolved::locked_regions(&self.regions, &locked);
+                self.resolver.on_locks_scanned(cx, self.reporter.led_regions(), since, ts, &locked);
             }
-            Input::ReadNoted(number) => {
+            Input::ReadCleared(number) => {
                 if let Some(message) = self.follower_reads.release(number) {
                     self.on_message(message)?;
                 }
             }
-            Input::SnapshotMade { region_id, descriptor } => {
+            Input::SnapshotGenerated { region_id, descriptor } => {
                 self.snapshots.on_generated(cx, region_id, descriptor);
             }
             Input::SnapshotSent { region_id, to, arrived } => {
@@ -157,7 +157,7 @@ impl<A> Store<A> {
             Input::Unreachable { region_id, peer } => {
                 if let Some(own) = self.cx.peers.get_mut(&region_id) {
                     own.node.report_unreachable(peer.0);
-                    self.cx.dirty.note(region_id);
+                    self.cx.dirty.push(region_id);
                 }
             }
         }
@@ -169,20 +169,20 @@ impl<A> Store<A> {
     ///
     /// # Errors
     /// Returns a fatal error if the store must stop.
-    pub fn turn(&mut self) -> Result<Vec<Output<A>>> {
+    pub fn handle_ready(&mut self) -> Result<Vec<Output<A>>> {
         let mut must_sync = false;
         self.follower_reads.poll(&mut self.cx);
         while !self.cx.dirty.is_empty() {
             let dirty = self.cx.dirty.take();
             must_sync |= self.persist_readies(&dirty)?;
             for region_id in dirty {
-                self.snapshots.generate_if_wanted(&mut self.cx, region_id);
+                self.snapshots.generate_if_requested(&mut self.cx, region_id);
                 let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
                 peer.publish(self.cx.ticks, &mut self.cx.out);
-                if peer.lifecycle.is_removed() && !peer.leads() {
+                if peer.lifecycle.is_removed() && !peer.is_leader() {
                     self.destroy(region_id);
                 } else if peer.node.has_ready() {
-                    self.cx.dirty.note(region_id);
+                    self.cx.dirty.push(region_id);
                 }
             }
         }
@@ -207,8 +207,9 @@ impl<A> Store<A> {
         let mut persisting = Vec::new();
         for &region_id in dirty {
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
-            let (snapshots, most) = (&mut self.snapshots, self.cx.config.snapshots_sending_max);
-            let may_send = |to| snapshots.may_send(region_id, to, most);
+            let (snapshots, max_sends) =
+                (&mut self.snapshots, self.cx.config.snapshots_sending_max);
+            let may_send = |to| snapshots.may_send(region_id, to, max_sends);
             if let Some(ready) = peer.take_ready(&mut batch, &mut self.cx.out, may_send)? {
                 must_sync |= ready.must_sync;
                 if let Some(region) = ready.snapshot_region() {
@@ -230,12 +231,15 @@ impl<A> Store<A> {
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
             peer.appended(ready, ticket);
             // Complete the Readies that do not have to wait for an fsync.
-            let is_alone = peer.region.peers.len() == 1;
-            let durable =
-                if is_alone && mutant!("alone_answers_before_sync") { ticket } else { durable };
+            let is_sole_member = peer.region.peers.len() == 1;
+            let durable = if is_sole_member && mutant!("alone_answers_before_sync") {
+                ticket
+            } else {
+                durable
+            };
             peer.synced(durable, &mut self.cx.out);
             if peer.has_unpersisted_ready() {
-                self.unpersisted.note(region_id);
+                self.unpersisted.push(region_id);
             }
         }
         Ok(must_sync)
@@ -245,7 +249,7 @@ impl<A> Store<A> {
         self.cx.ticks += 1;
         let due = self.tick_peers();
         for region_id in due.leaderless {
-            self.ask_membership(region_id);
+            self.check_stale(region_id);
         }
         let cx = &mut self.cx;
         for region_id in due.stale_heartbeat {
@@ -275,14 +279,14 @@ impl<A> Store<A> {
             let peer =
                 cx.peers.get_mut(&region_id).filter(|peer| !peer.hibernation.is_hibernated());
             let Some(peer) = peer else { continue };
-            cx.awake.note(region_id);
+            cx.awake.push(region_id);
             peer.hibernation.tick();
-            peer.leaderless_ticks = if peer.leads() { 0 } else { peer.leaderless_ticks + 1 };
+            peer.leaderless_ticks = if peer.is_leader() { 0 } else { peer.leaderless_ticks + 1 };
             if cx.config.stale_ticks <= peer.leaderless_ticks {
                 peer.leaderless_ticks = 0;
                 due.leaderless.push(region_id);
             }
-            if is_gc_tick && peer.leads() {
+            if is_gc_tick && peer.is_leader() {
                 compact_log::propose_if_due(&cx.config, &cx.log, peer);
             }
             if is_gc_tick && peer.node.storage().has_snapshot() {
@@ -294,14 +298,14 @@ impl<A> Store<A> {
             // Do not tick a leader that is about to hibernate, so that it sends no more Raft
             // heartbeats.
             if hibernate::is_idle(&cx.config, idle_timeout, peer)
-                && self.hibernator.hears_all(&cx.config, cx.ticks, peer)
+                && self.hibernator.are_all_reachable(&cx.config, cx.ticks, peer)
             {
                 due.idle_leaders.push(region_id);
                 continue;
             }
             peer.node.tick();
-            if peer.leads() || peer.node.has_ready() {
-                cx.dirty.note(region_id);
+            if peer.is_leader() || peer.node.has_ready() {
+                cx.dirty.push(region_id);
             }
             if peer.hibernation.is_pending() {
                 due.pending_hibernation.push(region_id);
@@ -313,10 +317,10 @@ impl<A> Store<A> {
     /// Drops all leases after the process was paused. Hibernated peers hold no lease.
     fn expire_leases(&mut self) {
         for region_id in self.cx.awake.take() {
-            self.cx.awake.note(region_id);
-            if let Some(peer) = self.cx.peers.get_mut(&region_id).filter(|peer| peer.leads()) {
-                peer.node.forget_lease();
-                self.cx.dirty.note(region_id);
+            self.cx.awake.push(region_id);
+            if let Some(peer) = self.cx.peers.get_mut(&region_id).filter(|peer| peer.is_leader()) {
+                peer.node.invalidate_lease();
+                self.cx.dirty.push(region_id);
             }
         }
     }
@@ -325,10 +329,10 @@ impl<A> Store<A> {
         for region_id in self.unpersisted.take() {
             let Some(peer) = self.cx.peers.get_mut(&region_id) else { continue };
             if peer.synced(ticket, &mut self.cx.out) && peer.node.has_ready() {
-                self.cx.dirty.note(region_id);
+                self.cx.dirty.push(region_id);
             }
             if peer.has_unpersisted_ready() {
-                self.unpersisted.note(region_id);
+                self.unpersisted.push(region_id);
             }
         }
     }
@@ -355,19 +359,19 @@ impl<A> Store<A> {
         let cx = &mut self.cx;
         let Some(peer) = cx.peers.get_mut(&region_id) else { return Ok(()) };
         peer.on_applied(applied, &mut cx.out);
-        let (leads, is_changed) = (peer.leads(), peer.region.epoch != epoch);
+        let (is_leader, is_changed) = (peer.is_leader(), peer.region.epoch != epoch);
         // A follower that only applied writes has nothing to publish.
-        if leads || !effects.is_empty() || peer.node.has_ready() {
-            cx.dirty.note(region_id);
+        if is_leader || !effects.is_empty() || peer.node.has_ready() {
+            cx.dirty.push(region_id);
         }
-        self.split_checker.note_if_due(&cx.config, peer);
+        self.split_checker.mark_if_due(&cx.config, peer);
         if peer.hibernation.is_pending() {
             self.hibernator.try_hibernate(cx, region_id);
         }
         self.reporter.report_progress(cx, &mut self.split_checker, region_id, is_changed);
         for effect in &effects {
             if let Effect::Split { regions } = effect {
-                self.post_apply_split(regions, leads, resolved_ts)?;
+                self.post_apply_split(regions, is_leader, resolved_ts)?;
             }
         }
         Ok(())
@@ -383,12 +387,12 @@ impl<A> Store<A> {
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
         // Broadcast the commit index immediately. Followers must apply a split promptly, because
         // its children hold elections.
-        peer.node.tell_commit();
+        peer.node.broadcast_commit();
         if !matches!(effect, Effect::CompactLog { .. }) {
             peer.drop_snapshot(&mut self.cx.out);
         }
         match effect {
-            Effect::Members { change, region } => {
+            Effect::ConfChange { change, region } => {
                 peer.post_apply_conf_change(change, region, state.index);
             }
             Effect::Split { regions } => self.replace_region(&regions[0]),
@@ -404,12 +408,12 @@ impl<A> Store<A> {
                 self.regions.release_installing(region_id);
                 self.replace_region(region);
                 if mutant!("snapshot_forgotten_before_engine_sync") {
-                    self.cx.out.push(Output::ForgetSnapshot { region_id, applied: state });
+                    self.cx.out.push(Output::DeleteReceivedSnapshots { region_id, applied: state });
                 } else {
                     self.after_sync.push(AfterSync::DeleteSnapshot(region_id, state));
                 }
             }
-            Effect::Destroyed | Effect::Alone { .. } => {}
+            Effect::Destroyed | Effect::Recovered { .. } => {}
         }
         Ok(())
     }
@@ -423,7 +427,7 @@ impl<A> Store<A> {
                     sometimes!("store: peer is destroyed before its last split is reported");
                     self.post_apply_split(regions, false, TimeStamp::ZERO)?;
                 }
-                Effect::Alone { region } => {
+                Effect::Recovered { region } => {
                     self.after_sync
                         .push(AfterSync::RestartAsSoleVoter(Region::clone(region), applied));
                 }
@@ -438,11 +442,11 @@ impl<A> Store<A> {
         for after in self.syncing.take().unwrap_or_default() {
             match after {
                 AfterSync::CompactLog(region_id, peer_id, index) => {
-                    let lives =
+                    let is_same_peer =
                         self.cx.peers.get(&region_id).is_some_and(|peer| peer.id == peer_id);
                     let last =
                         self.cx.log.bounds(region_id.0).map_or(0, |bounds| bounds.last_index);
-                    if lives && index <= last {
+                    if is_same_peer && index <= last {
                         batch.compact_to(region_id.0, index);
                     }
                 }
@@ -458,7 +462,7 @@ impl<A> Store<A> {
                     self.restart_as_sole_voter(region, applied)?;
                 }
                 AfterSync::DeleteSnapshot(region_id, applied) => {
-                    self.cx.out.push(Output::ForgetSnapshot { region_id, applied });
+                    self.cx.out.push(Output::DeleteReceivedSnapshots { region_id, applied });
                 }
                 AfterSync::ReleaseRange(range) => self.regions.release_unsynced(&range),
             }

@@ -71,7 +71,7 @@ impl<A> Store<A> {
             force_leaders: Default::default(),
             after_sync: Vec::new(),
             syncing: None,
-            disk_room: Default::default(),
+            disk_space: Default::default(),
             hibernator: Default::default(),
             reporter: Default::default(),
             split_checker: Default::default(),
@@ -105,7 +105,7 @@ impl<A> Store<A> {
         }
         let installing = store.cx.peers.values().filter_map(|peer| peer.lifecycle.installing());
         let needed = installing.map(|found| (found.region.id, found.applied)).collect();
-        snapshots.remove_all_but(&needed)?;
+        snapshots.remove_all_except(&needed)?;
         Ok(store)
     }
 
@@ -133,14 +133,14 @@ impl<A> Store<A> {
                 // The log holds only the votes of a newer, uninitialized peer. Keep it.
                 return Ok(());
             }
-            let stands = ApplyState { index: bounds.base_index, term: bounds.base_term };
+            let position = ApplyState { index: bounds.base_index, term: bounds.base_term };
             let own = |region: &Region| region.peer_on(self.cx.config.store_id).map(|peer| peer.id);
             // The log may belong to a newer peer that has acknowledged a snapshot, which must then
             // be installed.
-            if let Some(descriptor) = snapshots.find_received(region.id, stands)?
+            if let Some(descriptor) = snapshots.find_received(region.id, position)?
                 && own(region) < own(&descriptor.region)
             {
-                return self.install_again(descriptor);
+                return self.resume_install(descriptor);
             }
             let mut batch = LogBatch::new();
             batch.remove(region.id.0);
@@ -182,11 +182,11 @@ impl<A> Store<A> {
         if let Some(bounds) = bounds
             && applied.index < bounds.base_index
         {
-            let stands = ApplyState { index: bounds.base_index, term: bounds.base_term };
-            let Some(descriptor) = snapshots.find_received(region_id, stands)? else {
+            let position = ApplyState { index: bounds.base_index, term: bounds.base_term };
+            let Some(descriptor) = snapshots.find_received(region_id, position)? else {
                 return Err(Error::Gap { region: region_id, applied: applied.index, base });
             };
-            return self.install_again(descriptor);
+            return self.resume_install(descriptor);
         }
         if bounds.is_some_and(|bounds| FIRST_INDEX <= base && bounds.last_index < applied.index) {
             let last = bounds.map_or(0, |bounds| bounds.last_index);
@@ -197,7 +197,7 @@ impl<A> Store<A> {
 
     /// Restarts a snapshot installation. The store crashed after resetting the log to the snapshot,
     /// but before the data was durable in the engine.
-    fn install_again(&mut self, descriptor: crate::snapshot::Descriptor) -> Result<()> {
+    fn resume_install(&mut self, descriptor: crate::snapshot::Descriptor) -> Result<()> {
         sometimes!("store: snapshot installation resumes after a crash");
         let region = Arc::new(descriptor.region.clone());
         let Some(own) = region.peer_on(self.cx.config.store_id).copied() else {
@@ -219,11 +219,11 @@ impl<A> Store<A> {
     /// ranges can be checked against all other regions. Among them, lower IDs are older and come
     /// first.
     fn open_orphans(&mut self, snapshots: &Snapshots) -> Result<()> {
-        let stands_first = |id: &u64| {
+        let is_at_first_index = |id: &u64| {
             self.cx.log.bounds(*id).is_some_and(|bounds| bounds.base_index == FIRST_INDEX)
         };
         let (first, later): (Vec<u64>, Vec<u64>) =
-            self.cx.log.regions().into_iter().partition(stands_first);
+            self.cx.log.regions().into_iter().partition(is_at_first_index);
         for id in later.into_iter().chain(first) {
             let region_id = RegionId(id);
             if self.cx.peers.contains_key(&region_id)
@@ -234,15 +234,15 @@ impl<A> Store<A> {
             // A log without a matching snapshot file needs no action. For example, it may hold only
             // the votes of an uninitialized peer.
             let Some(bounds) = self.cx.log.bounds(id) else { continue };
-            let stands = ApplyState { index: bounds.base_index, term: bounds.base_term };
-            if let Some(descriptor) = snapshots.find_received(region_id, stands)? {
+            let position = ApplyState { index: bounds.base_index, term: bounds.base_term };
+            if let Some(descriptor) = snapshots.find_received(region_id, position)? {
                 if self.regions.overlaps(&descriptor.region.range, region_id) {
                     sometimes!(
                         "store: orphaned log belongs to a lost split rather than a snapshot"
                     );
                     continue;
                 }
-                self.install_again(descriptor)?;
+                self.resume_install(descriptor)?;
             }
         }
         Ok(())

@@ -47,8 +47,8 @@ impl FollowerReads {
         message: StoreMessage,
         ts: TimeStamp,
     ) -> Option<StoreMessage> {
-        let leads = cx.peers.get(&message.region_id).is_some_and(|peer| peer.leads());
-        if !leads || mutant!("leader_is_not_told_of_reads") {
+        let is_leader = cx.peers.get(&message.region_id).is_some_and(|peer| peer.is_leader());
+        if !is_leader || mutant!("leader_is_not_told_of_reads") {
             return Some(message);
         }
         if limits::HELD_READS_MAX <= self.held.len() {
@@ -67,7 +67,7 @@ impl FollowerReads {
         for held in &self.held {
             let Some(peer) = cx.peers.get(&held.message.region_id) else { continue };
             let (number, range, ts) = (held.number, peer.region.range.clone(), held.ts);
-            cx.out.push(Output::ReadAt { number, range, ts });
+            cx.out.push(Output::CheckReadTs { number, range, ts });
         }
     }
 

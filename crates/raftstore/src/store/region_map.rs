@@ -26,7 +26,8 @@ pub(crate) struct RegionMap {
     installing: BTreeMap<RegionId, KeyRange>,
     /// The ranges and the apply state of each peer whose destruction is not durable yet.
     destroying: BTreeMap<RegionId, (Vec<KeyRange>, ApplyState)>,
-    /// Ranges whose change of owner is not durable yet. After a crash, the previous owner would replay its log into them.
+    /// Ranges whose change of owner is not durable yet. After a crash, the previous owner would
+    /// replay its log into them.
     unsynced: Vec<KeyRange>,
 }
 
@@ -98,8 +99,8 @@ impl RegionMap {
         destroying.chain(&self.unsynced).any(|other| intersects(other, range))
     }
 
-    /// Reserves `range` for a received snapshot until the end of the loop iteration. Fails if the range is taken, or if
-    /// `limit` snapshots are already incoming.
+    /// Reserves `range` for a received snapshot until the end of the loop iteration. Fails if the
+    /// range is taken, or if `limit` snapshots are already incoming.
     pub(crate) fn try_reserve_snapshot(
         &mut self,
         id: RegionId,

@@ -1,6 +1,7 @@
 //! Schedules the region heartbeats that leaders send to the scheduler.
 //!
-//! A leader reports once it has applied an entry of its term, after every change that affects placement, and periodically.
+//! A leader reports once it has applied an entry of its term, after every change that affects
+//! placement, and periodically.
 
 use std::collections::BTreeSet;
 
@@ -34,12 +35,12 @@ impl Reporter {
     ) {
         let Some(peer) = cx.peers.get_mut(&region_id) else { return };
         // A leader's region may be stale until it has applied an entry of its own term.
-        if !peer.leads() || peer.applied.term != peer.node.term() {
+        if !peer.is_leader() || peer.applied.term != peer.node.term() {
             return;
         }
         let is_first = !peer.has_reported_term();
         if is_first {
-            splits.note_if_due(&cx.config, peer);
+            splits.mark_if_due(&cx.config, peer);
             self.schedule
                 .insert((region_id.0 % u64::from(cx.config.report_ticks.max(1)), region_id));
         }
@@ -54,7 +55,7 @@ impl Reporter {
         let due = (phase, RegionId(0))..=(phase, RegionId(u64::MAX));
         let due: Vec<RegionId> = self.schedule.range(due).map(|(_, id)| *id).collect();
         for region_id in due {
-            if cx.peers.get(&region_id).is_some_and(|peer| peer.leads()) {
+            if cx.peers.get(&region_id).is_some_and(|peer| peer.is_leader()) {
                 self.report_progress(cx, splits, region_id, true);
             } else {
                 self.schedule.remove(&(phase, region_id));

@@ -15,27 +15,27 @@ impl<A> Store<A> {
         let peer = self.cx.peers.get(&region_id).filter(|peer| peer.lifecycle.is_initialized());
         let admission = if !store_id.is_none() && store_id != own {
             Err(RegionError::StoreNotMatch { request: store_id, actual: own }.into())
-        } else if let Some(leads) = peer.map(|peer| peer.leads()) {
+        } else if let Some(is_leader) = peer.map(|peer| peer.is_leader()) {
             // Wake a follower only for reads that it must forward to the leader. It rejects other
             // requests with `NotLeader` and stays hibernated.
-            let wakes = match request.kind {
+            let should_wake = match request.kind {
                 RequestKind::Read { replica_read: true } | RequestKind::ReadAt { .. } => true,
-                _ => leads,
+                _ => is_leader,
             };
             // Only the leader checks for disk space. A follower must apply all committed entries.
-            let admission = if leads && self.disk_room < request.kind.required_space() {
+            let admission = if is_leader && self.disk_space < request.kind.required_space() {
                 Err(RegionError::DiskFull { store: own, region: region_id }.into())
             } else {
                 self.dispatch(request)?
             };
-            if wakes {
+            if should_wake {
                 self.hibernator.wake(&mut self.cx, region_id);
             } else {
-                self.cx.dirty.note(region_id);
+                self.cx.dirty.push(region_id);
             }
             admission
-        } else if let RequestKind::BeginEmpty { region } = request.kind {
-            let reply = Output::Reply { token, result: Ok(Response::Begun) };
+        } else if let RequestKind::CreateEmpty { region } = request.kind {
+            let reply = Output::Reply { token, result: Ok(Response::Accepted) };
             self.create_empty(region)?.map(|()| self.cx.out.push(reply))
         } else {
             Err(RegionError::RegionNotFound { region: region_id }.into())
@@ -61,7 +61,7 @@ impl<A> Store<A> {
         let Some(peer) = self.cx.peers.get_mut(&region_id) else {
             return Ok(Err(RegionError::RegionNotFound { region: region_id }.into()));
         };
-        let begun = || Output::Reply { token, result: Ok(Response::Begun) };
+        let accepted = || Output::Reply { token, result: Ok(Response::Accepted) };
         Ok(match kind {
             RequestKind::Write { first, last, command, term, .. } => {
                 peer.write(epoch.version, term, (&first, &last), command, token)
@@ -69,24 +69,25 @@ impl<A> Store<A> {
             RequestKind::Read { replica_read } => peer.read(epoch.version, token, replica_read),
             RequestKind::ReadAt { ts } => peer.read_at(epoch.version, token, ts),
             RequestKind::Split { children } => peer.propose_split(epoch, children, used_id, token),
-            RequestKind::SplitHalf => peer.check_leads().map(|()| {
-                self.cx.out.push(begun());
+            RequestKind::SplitHalf => peer.check_leader().map(|()| {
+                self.cx.out.push(accepted());
                 self.split_checker.split_half(&mut self.cx, region_id);
             }),
-            RequestKind::ChangeMembers { changes } => {
-                let silence = u64::from(self.cx.config.core.election_ticks);
-                let hears = |store| self.hibernator.hears(&self.cx.config, self.cx.ticks, store);
-                peer.propose_conf_change(epoch, &changes, silence, hears, token)
+            RequestKind::ConfChange { changes } => {
+                let timeout = u64::from(self.cx.config.core.election_ticks);
+                let is_reachable =
+                    |store| self.hibernator.is_reachable(&self.cx.config, self.cx.ticks, store);
+                peer.propose_conf_change(epoch, &changes, timeout, is_reachable, token)
             }
             RequestKind::TransferLeader { to } => {
-                peer.transfer_leader(to).map(|()| self.cx.out.push(begun()))
+                peer.transfer_leader(to).map(|()| self.cx.out.push(accepted()))
             }
-            RequestKind::GoOnAlone { region } => {
-                self.force_leader(epoch, region)?.map(|()| self.cx.out.push(begun()))
+            RequestKind::ForceLeader { region } => {
+                self.force_leader(epoch, region)?.map(|()| self.cx.out.push(accepted()))
             }
-            RequestKind::BeginEmpty { .. } => {
-                Err(peer.invalid("cannot create empty region: it already exists on this store").into())
-            }
+            RequestKind::CreateEmpty { .. } => Err(peer
+                .invalid("cannot create empty region: it already exists on this store")
+                .into()),
         })
     }
 

@@ -32,7 +32,7 @@ const HIBERNATED_EVERY: u64 = 5;
 pub(super) struct Resolver {
     rounds: u64,
     /// This store's round in progress.
-    asked: Option<Round>,
+    current_round: Option<Round>,
     /// The latest `CheckLeader` request from each other store, kept until that store reports the
     /// result.
     claimed: BTreeMap<StoreId, (TimeStamp, Vec<ResolvedRegion>)>,
@@ -49,41 +49,41 @@ struct Round {
     /// round.
     regions: Vec<(ResolvedRegion, u64)>,
     /// The regions that each store did not confirm, or `None` if the store has not responded.
-    answers: BTreeMap<StoreId, Option<BTreeSet<RegionId>>>,
+    responses: BTreeMap<StoreId, Option<BTreeSet<RegionId>>>,
 }
 
 impl Round {
     fn agrees(&self, store: StoreId, region: RegionId) -> bool {
-        let answer = self.answers.get(&store).and_then(Option::as_ref);
-        answer.is_some_and(|but| !but.contains(&region))
+        let response = self.responses.get(&store).and_then(Option::as_ref);
+        response.is_some_and(|except| !except.contains(&region))
     }
 }
 
 impl Resolver {
     /// Finishes the current round if it has timed out, and requests a lock scan when one is due.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, leads_any: bool) {
-        if let Some(round) = &self.asked
+        if let Some(round) = &self.current_round
             && round.since + TIMEOUT_TICKS <= cx.ticks
         {
-            self.conclude(cx);
+            self.finish_round(cx);
         }
         let period = cx.config.resolve_ticks;
         if period != 0 && cx.ticks.is_multiple_of(period) && leads_any {
-            cx.out.push(Output::Resolve { since: cx.ticks });
+            cx.out.push(Output::ScanLocks { since: cx.ticks });
         }
     }
 
     /// Starts a round from the result of a lock scan that was requested at the tick `since`.
     /// Regions in `locked` propose the timestamp given there, and all others propose `ts`.
-    pub(super) fn on_resolve<A>(
+    pub(super) fn on_locks_scanned<A>(
         &mut self,
         cx: &mut Context<A>,
         led: impl Iterator<Item = RegionId>,
         since: u64,
         ts: TimeStamp,
-        held: &BTreeMap<RegionId, TimeStamp>,
+        locked: &BTreeMap<RegionId, TimeStamp>,
     ) {
-        self.conclude(cx);
+        self.finish_round(cx);
         self.rounds += 1;
         let with_hibernated = self.rounds.is_multiple_of(HIBERNATED_EVERY);
         let own = cx.config.store_id;
@@ -98,31 +98,31 @@ impl Resolver {
                 region_id,
                 term: peer.node.term(),
                 index: peer.node.committed(),
-                ts: held.get(&region_id).copied().unwrap_or(ts),
+                ts: locked.get(&region_id).copied().unwrap_or(ts),
             };
             regions.push((resolved, peer.region.epoch.conf_ver));
             for member in peer.region.peers.iter().filter(|member| member.store_id != own) {
                 claims.entry(member.store_id).or_default().push(resolved);
             }
         }
-        let answers = claims.keys().map(|store| (*store, None)).collect();
-        self.asked = Some(Round { ts, since: cx.ticks, regions, answers });
+        let responses = claims.keys().map(|store| (*store, None)).collect();
+        self.current_round = Some(Round { ts, since: cx.ticks, regions, responses });
         for (store, regions) in claims {
-            cx.send_to_store(store, MessageBody::Resolve { ts, regions });
+            cx.send_to_store(store, MessageBody::CheckLeader { ts, regions });
         }
-        self.conclude_if_answered(cx);
+        self.finish_round_if_complete(cx);
     }
 
     /// Handles a `CheckLeader` request. Confirms each region whose local peer has not seen a later
     /// term.
-    pub(super) fn on_claims<A>(
+    pub(super) fn on_check_leader<A>(
         &mut self,
         cx: &mut Context<A>,
         from: StoreId,
         ts: TimeStamp,
         claims: Vec<ResolvedRegion>,
     ) {
-        let mut but = Vec::new();
+        let mut except = Vec::new();
         for claim in &claims {
             match cx.peers.get_mut(&claim.region_id) {
                 Some(peer) if peer.node.term() <= claim.term => {
@@ -130,40 +130,40 @@ impl Resolver {
                         peer.hibernation.confirm_leader(cx.ticks);
                     }
                 }
-                _ => but.push(claim.region_id),
+                _ => except.push(claim.region_id),
             }
         }
         self.claimed.insert(from, (ts, claims));
-        cx.send_to_store(from, MessageBody::Agree { ts, but });
+        cx.send_to_store(from, MessageBody::CheckLeaderResponse { ts, except });
     }
 
     /// Handles a `CheckLeader` response, which confirms all regions that are not in `except`.
-    pub(super) fn on_agreement<A>(
+    pub(super) fn on_check_leader_response<A>(
         &mut self,
         cx: &mut Context<A>,
         from: StoreId,
         ts: TimeStamp,
-        but: Vec<RegionId>,
+        except: Vec<RegionId>,
     ) {
-        let round = self.asked.as_mut().filter(|round| round.ts == ts);
-        if let Some(answer) = round.and_then(|round| round.answers.get_mut(&from)) {
-            *answer = Some(but.into_iter().collect());
-            self.conclude_if_answered(cx);
+        let round = self.current_round.as_mut().filter(|round| round.ts == ts);
+        if let Some(response) = round.and_then(|round| round.responses.get_mut(&from)) {
+            *response = Some(except.into_iter().collect());
+            self.finish_round_if_complete(cx);
         }
     }
 
-    fn conclude_if_answered<A>(&mut self, cx: &mut Context<A>) {
-        let round = self.asked.as_ref();
-        if round.is_some_and(|round| round.answers.values().all(Option::is_some)) {
-            self.conclude(cx);
+    fn finish_round_if_complete<A>(&mut self, cx: &mut Context<A>) {
+        let round = self.current_round.as_ref();
+        if round.is_some_and(|round| round.responses.values().all(Option::is_some)) {
+            self.finish_round(cx);
         }
     }
 
     /// Finishes the current round with the responses received so far.
-    fn conclude<A>(&mut self, cx: &mut Context<A>) {
-        let Some(round) = self.asked.take() else { return };
+    fn finish_round<A>(&mut self, cx: &mut Context<A>) {
+        let Some(round) = self.current_round.take() else { return };
         let own = cx.config.store_id;
-        let (mut resolved, mut but) = (Vec::new(), Vec::new());
+        let (mut resolved, mut except) = (Vec::new(), Vec::new());
         for &(region, conf_ver) in &round.regions {
             let region_id = region.region_id;
             let peer = cx.peers.get(&region_id).filter(|peer| {
@@ -177,15 +177,15 @@ impl Resolver {
             });
             match peer {
                 Some(_) => resolved.push(region),
-                None => but.push(region_id),
+                None => except.push(region_id),
             }
         }
         if !resolved.is_empty() {
-            for store in round.answers.into_keys() {
-                let but = but.clone();
-                cx.send_to_store(store, MessageBody::Resolved { ts: round.ts, but });
+            for store in round.responses.into_keys() {
+                let except = except.clone();
+                cx.send_to_store(store, MessageBody::Resolved { ts: round.ts, except });
             }
-            take_resolved(cx, resolved);
+            record_resolved(cx, resolved);
         }
     }
 
@@ -196,23 +196,23 @@ impl Resolver {
         cx: &mut Context<A>,
         from: StoreId,
         ts: TimeStamp,
-        but: &[RegionId],
+        except: &[RegionId],
     ) {
         if self.claimed.get(&from).is_none_or(|(claimed, _)| *claimed != ts) {
             return;
         }
         let (_, mut claims) = self.claimed.remove(&from).unwrap_or_default();
-        let but: BTreeSet<&RegionId> = but.iter().collect();
-        claims.retain(|claim| !but.contains(&claim.region_id));
-        take_resolved(cx, claims);
+        let except: BTreeSet<&RegionId> = except.iter().collect();
+        claims.retain(|claim| !except.contains(&claim.region_id));
+        record_resolved(cx, claims);
     }
 }
 
-fn take_resolved<A>(cx: &mut Context<A>, resolved: Vec<ResolvedRegion>) {
+fn record_resolved<A>(cx: &mut Context<A>, resolved: Vec<ResolvedRegion>) {
     let mut regions = Vec::with_capacity(resolved.len());
     for ResolvedRegion { region_id, index, ts, .. } in resolved {
         let Some(peer) = cx.peers.get_mut(&region_id) else { continue };
-        if let Some(ts) = peer.resolved.learn(index, ts, peer.applied.index) {
+        if let Some(ts) = peer.resolved.record(index, ts, peer.applied.index) {
             regions.push((region_id, ts));
         }
     }
@@ -223,12 +223,12 @@ fn take_resolved<A>(cx: &mut Context<A>, resolved: Vec<ResolvedRegion>) {
 
 /// Returns the regions that overlap the `locked` ranges, each with the lowest timestamp of those
 /// ranges.
-pub(super) fn held_regions(
+pub(super) fn locked_regions(
     map: &RegionMap,
-    held: &[(KeyRange, TimeStamp)],
+    locked: &[(KeyRange, TimeStamp)],
 ) -> BTreeMap<RegionId, TimeStamp> {
     let mut regions = BTreeMap::new();
-    for (range, ts) in held.iter().filter(|(range, _)| !range.is_empty()) {
+    for (range, ts) in locked.iter().filter(|(range, _)| !range.is_empty()) {
         for region_id in map.overlapping(range) {
             let until = regions.entry(region_id).or_insert(*ts);
             *until = (*until).min(*ts);

@@ -1,8 +1,9 @@
 //! Limits how many snapshots a store generates and sends at a time.
 //!
-//! Raft requests a snapshot when a follower needs compacted entries. The peer caches the result for as long as followers
-//! need it (`peer/snapshot_sender.rs`). The file of a received snapshot is deleted once its data is durable in the engine
-//! (`AfterSync::DeleteSnapshot`). A store deletes leftover files when it opens.
+//! Raft requests a snapshot when a follower needs compacted entries. The peer caches the result for
+//! as long as followers need it (`peer/snapshot_sender.rs`). The file of a received snapshot is
+//! deleted once its data is durable in the engine (`AfterSync::DeleteSnapshot`). A store deletes
+//! leftover files when it opens.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -34,7 +35,7 @@ impl SnapshotScheduler {
     }
 
     /// Queues a snapshot job if the region's Raft node has requested a snapshot.
-    pub(super) fn generate_if_wanted<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
+    pub(super) fn generate_if_requested<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
         if cx.peers.get_mut(&region_id).is_some_and(|peer| peer.start_snapshot(cx.ticks)) {
             self.queue.push_back(region_id);
             self.start_jobs(cx);
@@ -42,12 +43,12 @@ impl SnapshotScheduler {
     }
 
     fn start_jobs<A>(&mut self, cx: &mut Context<A>) {
-        while self.generating < cx.config.snapshots_making_max
+        while self.generating < cx.config.snapshots_generating_max
             && let Some(region_id) = self.queue.pop_front()
         {
             if cx.peers.get(&region_id).is_some_and(|peer| peer.snapshot_sender.is_generating()) {
                 self.generating += 1;
-                cx.out.push(Output::MakeSnapshot { region_id });
+                cx.out.push(Output::GenerateSnapshot { region_id });
             }
         }
     }
@@ -57,16 +58,19 @@ impl SnapshotScheduler {
         &mut self,
         cx: &mut Context<A>,
         region_id: RegionId,
-        made: Option<Descriptor>,
+        generated: Option<Descriptor>,
     ) {
         self.generating = self.generating.saturating_sub(1);
         self.start_jobs(cx);
         let Some(peer) = cx.peers.get_mut(&region_id) else {
-            cx.out.extend(made.map(|made| Output::ForgetMade { region_id, applied: made.applied }));
+            cx.out.extend(generated.map(|generated| Output::DeleteGeneratedSnapshot {
+                region_id,
+                applied: generated.applied,
+            }));
             return;
         };
-        if peer.finish_snapshot(made, cx.ticks, cx.config.snapshot_ticks, &mut cx.out) {
-            cx.dirty.note(region_id);
+        if peer.finish_snapshot(generated, cx.ticks, cx.config.snapshot_ticks, &mut cx.out) {
+            cx.dirty.push(region_id);
         }
     }
 
@@ -82,7 +86,7 @@ impl SnapshotScheduler {
         if let Some(peer) = cx.peers.get_mut(&region_id) {
             let status = if arrived { SnapshotStatus::Finished } else { SnapshotStatus::Failed };
             peer.node.report_snapshot(to.0, status);
-            cx.dirty.note(region_id);
+            cx.dirty.push(region_id);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Schedules split checks for regions that have grown, and requests a split when a check finds split keys.
+//! Schedules split checks for regions that have grown, and requests a split when a check finds
+//! split keys.
 //!
 //! The check itself scans the engine, so it runs as a background job (`split_check.rs`).
 
@@ -10,7 +11,7 @@ use super::{Context, Output};
 use crate::{
     config::StoreConfig,
     peer::Peer,
-    split_check::{SplitAim, SplitCheck, SplitJob},
+    split_check::{SplitCheck, SplitCheckKind, SplitJob},
 };
 
 /// The split checks of a store.
@@ -26,8 +27,8 @@ pub(super) struct SplitChecker {
 
 impl SplitChecker {
     /// Marks a leader for the next check interval if its region may be too large.
-    pub(super) fn note_if_due(&mut self, config: &StoreConfig, peer: &Peer) {
-        if peer.leads() && peer.size.is_due(&config.split) {
+    pub(super) fn mark_if_due(&mut self, config: &StoreConfig, peer: &Peer) {
+        if peer.is_leader() && peer.size.is_due(&config.split) {
             self.grown.insert(peer.region_id());
         }
     }
@@ -54,13 +55,13 @@ impl SplitChecker {
             && let Some(region_id) = rest.pop_first()
         {
             // If the peer has lost the leadership, the new leader checks the region.
-            let Some(peer) = cx.peers.get_mut(&region_id).filter(|peer| peer.leads()) else {
+            let Some(peer) = cx.peers.get_mut(&region_id).filter(|peer| peer.is_leader()) else {
                 continue;
             };
-            let Some(aim) = peer.size.start_check(&cx.config.split) else { continue };
+            let Some(kind) = peer.size.start_check(&cx.config.split) else { continue };
             self.checking += 1;
             let (epoch, range) = (peer.region.epoch, peer.region.range.clone());
-            cx.out.push(Output::CheckSplit(SplitJob { region_id, epoch, range, aim }));
+            cx.out.push(Output::CheckSplit(SplitJob { region_id, epoch, range, kind }));
         }
         self.to_check.append(&mut rest);
     }
@@ -86,7 +87,7 @@ impl SplitChecker {
         found: SplitCheck,
     ) {
         let Some(peer) = cx.peers.get_mut(&region_id) else { return };
-        let aim = peer.size.finish_check();
+        let kind = peer.size.finish_check();
         if peer.size.wants_half {
             self.to_check.insert(region_id);
         }
@@ -94,7 +95,7 @@ impl SplitChecker {
             self.grown.insert(region_id);
             return;
         }
-        if aim == Some(SplitAim::Limits) {
+        if kind == Some(SplitCheckKind::Limits) {
             peer.size.record(&found);
             if !found.split_keys.is_empty() {
                 // Keep checking the region until it splits, because the scheduler may fail to
@@ -103,7 +104,8 @@ impl SplitChecker {
             }
         }
         let split_keys = found.split_keys;
-        if peer.leads() && !split_keys.is_empty() && are_inside(&peer.region.range, &split_keys) {
+        if peer.is_leader() && !split_keys.is_empty() && are_inside(&peer.region.range, &split_keys)
+        {
             let region = Region::clone(&peer.region);
             cx.out.push(Output::AskSplit { region, keys: split_keys });
         }

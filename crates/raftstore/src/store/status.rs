@@ -32,7 +32,8 @@ impl<A> Store<A> {
                 .map(|member| format!("{}@{}{:?}", member.id, member.store_id, member.role))
                 .collect();
             format!(
-                "region {} [{}, {}) epoch {} peer {} {:?} of {} term {} log {}..={} commit {} applied {}/{}{}{} members {members:?}",
+                "region {} [{}, {}) epoch {} peer {} {:?} of {} term {} log {}..={} commit {} \
+                 applied {}/{}{}{} members {members:?}",
                 region.id,
                 types::key::display(&region.range.start),
                 types::key::display(&region.range.end),
@@ -53,7 +54,7 @@ impl<A> Store<A> {
     }
 
     /// Returns the number of hibernated regions.
-    pub fn sleeping(&self) -> usize {
+    pub fn hibernated_count(&self) -> usize {
         self.hibernator.count()
     }
 

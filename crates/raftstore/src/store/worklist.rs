@@ -13,7 +13,7 @@ impl Worklist {
     }
 
     /// Adds a region, which may already be in the list.
-    pub(super) fn note(&mut self, region: RegionId) {
+    pub(super) fn push(&mut self, region: RegionId) {
         if self.0.last() != Some(&region) {
             self.0.push(region);
         }
@@ -23,8 +23,8 @@ impl Worklist {
     /// destroyed since they were added.
     pub(super) fn take(&mut self) -> Vec<RegionId> {
         // Preallocate, because the next batch usually has a similar size.
-        let room = Vec::with_capacity(self.0.len());
-        let mut regions = std::mem::replace(&mut self.0, room);
+        let next = Vec::with_capacity(self.0.len());
+        let mut regions = std::mem::replace(&mut self.0, next);
         regions.sort_unstable();
         regions.dedup();
         regions
@@ -36,10 +36,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_region_is_taken_once_however_often_it_was_noted() {
+    fn take_sorts_and_deduplicates() {
         let mut list = Worklist::default();
         for id in [3, 1, 3, 3, 2, 1] {
-            list.note(RegionId(id));
+            list.push(RegionId(id));
         }
         assert_eq!(list.take(), [RegionId(1), RegionId(2), RegionId(3)]);
         assert!(list.is_empty() && list.take().is_empty());

@@ -5,7 +5,7 @@ use types::{
     codec::{Reader, Writer},
 };
 
-use crate::apply::{Changes, Machine};
+use crate::apply::{Changes, StateMachine};
 
 const PUT: u8 = 0;
 const DELETE: u8 = 1;
@@ -16,8 +16,8 @@ const DELETE_RANGE: u8 = 2;
 #[derive(Debug)]
 pub struct KvMachine;
 
-impl Machine for KvMachine {
-    type Answer = Option<Bytes>;
+impl StateMachine for KvMachine {
+    type Response = Option<Bytes>;
 
     fn apply(
         &mut self,

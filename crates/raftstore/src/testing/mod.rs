@@ -2,7 +2,7 @@
 //! and snapshot code on simulated disks, without threads or a clock.
 //!
 //! The test chooses each step, or calls [`Cluster::random_step`]. Randomized fault injection
-//! belongs to the simulator (docs/RELIABILITY.md).
+//! belongs to the simulator (docs/internals/simulator.md).
 
 #![allow(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
@@ -16,7 +16,7 @@ use std::{
     sync::Arc,
 };
 
-use engine::{Engine, Family, MemoryEngine};
+use engine::{ColumnFamily, Engine, MemoryEngine};
 use raft_log::{LogBatch, RaftLog, RaftLogWriter};
 use runtime::{Fs, Rng, sim::SimFs};
 use types::{
@@ -29,15 +29,15 @@ use crate::{
     apply::{Applier, Task},
     config::StoreConfig,
     snapshot::{Descriptor, Snapshots},
-    split_check::{KeyForm, SplitJob},
+    split_check::{KeyEncoding, SplitJob},
     store::{self, Input, Output, Request, RequestKind, Response, Store, Token, check_read},
 };
 
 pub use machine::{KvMachine, command, put};
 pub use network::TICK;
-use network::{Filter, UnderWay};
+use network::{Filter, InFlight};
 
-type Answer = Option<Bytes>;
+type OldValue = Option<Bytes>;
 
 /// A running store and its pending background work.
 #[derive(Debug)]
@@ -50,19 +50,19 @@ pub struct Node {
     log_writer: RaftLogWriter,
     snapshots: Snapshots,
     /// The store's state machine.
-    pub store: Store<Answer>,
+    pub store: Store<OldValue>,
     applier: Applier<KvMachine>,
     tasks: VecDeque<Task>,
     syncs_log: bool,
     syncs_engine: bool,
-    makes: VecDeque<RegionId>,
+    snapshot_jobs: VecDeque<RegionId>,
     /// The peak number of concurrent snapshot generation jobs.
-    pub most_makes: usize,
+    pub max_snapshot_jobs: usize,
     checks: VecDeque<SplitJob>,
     /// The last published view of each peer.
     pub views: BTreeMap<RegionId, PeerView>,
     /// The tick of the store's pending lock scan request, if any.
-    pub asks_since: Option<u64>,
+    pub lock_scan_since: Option<u64>,
     /// The last published resolved timestamp of each region.
     pub resolved: BTreeMap<RegionId, TimeStamp>,
 }
@@ -86,13 +86,13 @@ impl Node {
 
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum Outcome {
     /// The write was applied. Holds the key's previous value.
-    Written(Answer),
+    Written(OldValue),
     /// The admin command was applied and resulted in these regions.
     Changed(Vec<Region>),
     /// The operation has started and completes asynchronously.
-    Begun,
+    Accepted,
     /// The point read returned this value.
     Read(Option<Bytes>),
     /// The scan returned these pairs, limited to the region's range.
@@ -103,7 +103,7 @@ pub enum Fate {
 
 /// The key or range that a read accesses in the default column family.
 #[derive(Clone, Debug)]
-enum Wanted {
+enum ReadTarget {
     Key(Bytes),
     Range(KeyRange),
 }
@@ -116,16 +116,16 @@ pub struct Cluster {
     /// The running stores.
     pub nodes: BTreeMap<StoreId, Node>,
     /// The disks and engines of the stopped stores.
-    off: BTreeMap<StoreId, (SimFs, Arc<MemoryEngine>)>,
-    network: Vec<UnderWay>,
+    stopped: BTreeMap<StoreId, (SimFs, Arc<MemoryEngine>)>,
+    network: Vec<InFlight>,
     filters: Vec<Filter>,
     now: u64,
     /// The range of message delays in milliseconds, used when the test advances virtual time.
     pub delays: RangeInclusive<u64>,
     /// Stores that can neither send nor receive messages.
-    pub cut: BTreeSet<StoreId>,
+    pub isolated: BTreeSet<StoreId>,
     /// Stores whose engine fsyncs are paused.
-    pub held: BTreeSet<StoreId>,
+    pub engine_sync_paused: BTreeSet<StoreId>,
     /// Stores whose appliers are paused.
     pub stalled: BTreeSet<StoreId>,
     /// Regions whose snapshots are delayed until [`Cluster::end_slow_snapshots`].
@@ -139,23 +139,23 @@ pub struct Cluster {
     /// Whether the mock scheduler allocates IDs for split requests.
     pub splits: bool,
     /// The split requests that the mock scheduler ignored because `splits` was false.
-    pub asked: Vec<(Region, Vec<Bytes>)>,
+    pub split_requests: Vec<(Region, Vec<Bytes>)>,
     /// The regions that each store has tried to fetch from the scheduler.
-    pub looked_up: BTreeSet<(StoreId, RegionId)>,
+    pub fetched_regions: BTreeSet<(StoreId, RegionId)>,
     /// Whether snapshot generation fails, as if the disk were full.
-    pub makes_fail: bool,
+    pub fail_snapshots: bool,
     /// The splits reported to the scheduler.
-    pub was_split: Vec<Vec<Region>>,
+    pub reported_splits: Vec<Vec<Region>>,
     /// The result of each store's leader drain, as the numbers of transferred and remaining
     /// leaders.
-    pub handed_over: BTreeMap<StoreId, (usize, usize)>,
+    pub drained: BTreeMap<StoreId, (usize, usize)>,
     /// The follower read timestamps that leaders have cleared, each with the leader's store.
     pub read_at: Vec<(StoreId, TimeStamp)>,
     /// Whether to simulate an in-flight commit that blocks all follower reads with a timestamp.
-    pub commits: bool,
+    pub commit_in_flight: bool,
     /// The outcomes of completed requests.
-    pub fates: BTreeMap<Token, Fate>,
-    reads: BTreeMap<Token, Wanted>,
+    pub outcomes: BTreeMap<Token, Outcome>,
+    reads: BTreeMap<Token, ReadTarget>,
     /// The total number of messages sent.
     pub sent: u64,
     last_token: u64,
@@ -174,27 +174,27 @@ impl Cluster {
             config,
             rng: Rng::new(seed),
             nodes: BTreeMap::new(),
-            off: BTreeMap::new(),
+            stopped: BTreeMap::new(),
             network: Vec::new(),
             filters: Vec::new(),
             now: 0,
             delays: 1..=5,
-            cut: BTreeSet::new(),
-            held: BTreeSet::new(),
+            isolated: BTreeSet::new(),
+            engine_sync_paused: BTreeSet::new(),
             stalled: BTreeSet::new(),
             slow_snapshots: BTreeSet::new(),
             late_snapshots: Vec::new(),
             reports: BTreeMap::new(),
             reported: 0,
             splits: false,
-            asked: Vec::new(),
-            looked_up: BTreeSet::new(),
-            makes_fail: false,
-            was_split: Vec::new(),
-            handed_over: BTreeMap::new(),
+            split_requests: Vec::new(),
+            fetched_regions: BTreeSet::new(),
+            fail_snapshots: false,
+            reported_splits: Vec::new(),
+            drained: BTreeMap::new(),
             read_at: Vec::new(),
-            commits: false,
-            fates: BTreeMap::new(),
+            commit_in_flight: false,
+            outcomes: BTreeMap::new(),
             reads: BTreeMap::new(),
             sent: 0,
             last_token: 0,
@@ -216,7 +216,7 @@ impl Cluster {
             let fs = SimFs::new();
             fs.create_dir_all(&dir()).unwrap();
             fs.sync_dir(Path::new("/")).unwrap();
-            cluster.off.insert(StoreId(id), (fs, Arc::new(engine)));
+            cluster.stopped.insert(StoreId(id), (fs, Arc::new(engine)));
             cluster.start(StoreId(id));
         }
         cluster
@@ -230,7 +230,7 @@ impl Cluster {
 
     /// Starts a stopped store from its disk.
     pub fn start(&mut self, id: StoreId) {
-        let Some((fs, engine)) = self.off.remove(&id) else { return };
+        let Some((fs, engine)) = self.stopped.remove(&id) else { return };
         let shared: Arc<dyn Fs> = Arc::new(fs.clone());
         let options = raft_log::Options { segment_bytes: 1 << 16, ..raft_log::Options::default() };
         let (log, log_writer) =
@@ -258,15 +258,15 @@ impl Cluster {
             tasks: VecDeque::new(),
             syncs_log: false,
             syncs_engine: false,
-            makes: VecDeque::new(),
-            most_makes: 0,
+            snapshot_jobs: VecDeque::new(),
+            max_snapshot_jobs: 0,
             checks: VecDeque::new(),
             views: BTreeMap::new(),
-            asks_since: None,
+            lock_scan_since: None,
             resolved: BTreeMap::new(),
         };
         self.nodes.insert(id, node);
-        self.turn(id);
+        self.handle_ready(id);
     }
 
     /// Simulates a power loss on a store. Writes that were not fsynced may be lost.
@@ -274,7 +274,7 @@ impl Cluster {
         let Some(node) = self.nodes.remove(&id) else { return };
         let fs = node.fs.crash(&mut self.rng);
         let engine = Arc::new(node.engine.crash(&mut self.rng));
-        self.off.insert(id, (fs, engine));
+        self.stopped.insert(id, (fs, engine));
     }
 
     /// Resets a stopped store's engine to its bootstrap state, to simulate the loss of durable
@@ -282,14 +282,14 @@ impl Cluster {
     pub fn lose_engine(&mut self, id: StoreId, first: &Region) {
         let engine = MemoryEngine::with_journal();
         store::bootstrap(&engine, std::slice::from_ref(first)).unwrap();
-        if let Some((_, lost)) = self.off.get_mut(&id) {
+        if let Some((_, lost)) = self.stopped.get_mut(&id) {
             *lost = Arc::new(engine);
         }
     }
 
     /// Returns the IDs of the stopped stores.
-    pub fn off(&self) -> Vec<StoreId> {
-        self.off.keys().copied().collect()
+    pub fn stopped(&self) -> Vec<StoreId> {
+        self.stopped.keys().copied().collect()
     }
 
     /// Sends a request to a store. Returns the token under which the outcome will be recorded.
@@ -305,7 +305,7 @@ impl Cluster {
             kind,
         };
         node.store.step(Input::Request(request)).unwrap();
-        self.turn(to);
+        self.handle_ready(to);
         token
     }
 
@@ -334,35 +334,44 @@ impl Cluster {
     /// Sends a point read to a store.
     pub fn get(&mut self, to: StoreId, region: &Region, key: &str, replica_read: bool) -> Token {
         let key = Bytes::copy_from_slice(key.as_bytes());
-        self.read(to, region, Wanted::Key(key), replica_read)
+        self.read(to, region, ReadTarget::Key(key), replica_read)
     }
 
     /// Sends a scan to a store, which must be the leader. The scan covers the part of `range` that
     /// is in the region.
     pub fn scan(&mut self, to: StoreId, region: &Region, range: KeyRange) -> Token {
-        self.read(to, region, Wanted::Range(range), false)
+        self.read(to, region, ReadTarget::Range(range), false)
     }
 
-    fn read(&mut self, to: StoreId, region: &Region, wanted: Wanted, replica_read: bool) -> Token {
-        self.reads.insert(Token(self.last_token + 1), wanted);
+    fn read(
+        &mut self,
+        to: StoreId,
+        region: &Region,
+        target: ReadTarget,
+        replica_read: bool,
+    ) -> Token {
+        self.reads.insert(Token(self.last_token + 1), target);
         self.request(to, region, RequestKind::Read { replica_read })
     }
 
     /// Sends a point read to a store, for a transaction that reads at `ts`.
     pub fn get_at(&mut self, to: StoreId, region: &Region, key: &str, ts: TimeStamp) -> Token {
         let key = Bytes::copy_from_slice(key.as_bytes());
-        self.reads.insert(Token(self.last_token + 1), Wanted::Key(key));
+        self.reads.insert(Token(self.last_token + 1), ReadTarget::Key(key));
         self.request(to, region, RequestKind::ReadAt { ts })
     }
 
     /// Completes a store's pending lock scan with the timestamp `ts` and the `locked` ranges.
     /// Returns false if no scan is pending.
-    pub fn resolve(&mut self, id: StoreId, ts: u64, held: &[(KeyRange, TimeStamp)]) -> bool {
-        let asked = self.nodes.get_mut(&id).and_then(|node| node.asks_since.take());
-        if let Some(since) = asked {
-            self.step(id, Input::Resolve { since, ts: TimeStamp(ts), held: held.to_vec() });
+    pub fn resolve(&mut self, id: StoreId, ts: u64, locked: &[(KeyRange, TimeStamp)]) -> bool {
+        let pending = self.nodes.get_mut(&id).and_then(|node| node.lock_scan_since.take());
+        if let Some(since) = pending {
+            self.step(
+                id,
+                Input::LocksScanned { since, ts: TimeStamp(ts), locked: locked.to_vec() },
+            );
         }
-        asked.is_some()
+        pending.is_some()
     }
 
     /// Returns the leader's store and region for `key`. If several peers claim to lead, picks the
@@ -372,10 +381,10 @@ impl Cluster {
         for (id, node) in &self.nodes {
             for region in node.store.regions().filter(|region| region.range.contains(key)) {
                 let Some(status) = node.store.raft_status(region.id) else { continue };
-                let newness = (region.epoch.version, status.term);
-                let leads = status.role == raft::RoleKind::Leader;
-                if leads && best.as_ref().is_none_or(|best| best.0 < newness) {
-                    best = Some((newness, *id, region));
+                let rank = (region.epoch.version, status.term);
+                let is_leader = status.role == raft::RoleKind::Leader;
+                if is_leader && best.as_ref().is_none_or(|best| best.0 < rank) {
+                    best = Some((rank, *id, region));
                 }
             }
         }
@@ -383,16 +392,17 @@ impl Cluster {
     }
 
     /// Collects and performs a store's outputs, and checks that its regions do not overlap.
-    fn turn(&mut self, id: StoreId) {
+    fn handle_ready(&mut self, id: StoreId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let outputs = node.store.turn().unwrap_or_else(|error| panic!("store {id}: {error}"));
+        let outputs =
+            node.store.handle_ready().unwrap_or_else(|error| panic!("store {id}: {error}"));
         if let Err(both) = node.store.check_ranges() {
             panic!("store {id} has overlapping regions: {both:?}");
         }
-        let (mut letters, mut asked, mut noted) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut messages, mut split_requests, mut cleared) = (Vec::new(), Vec::new(), Vec::new());
         for output in outputs {
             match output {
-                Output::Send(message) => letters.push(*message),
+                Output::Send(message) => messages.push(*message),
                 Output::SyncLog => node.syncs_log = true,
                 Output::SyncEngine => node.syncs_engine = true,
                 Output::Apply(task) => node.tasks.push_back(task),
@@ -401,71 +411,76 @@ impl Cluster {
                     let Descriptor { region, applied, .. } = descriptor;
                     node.tasks.push_back(Task::Install { peer_id, region, applied, source });
                 }
-                Output::MakeSnapshot { region_id } => {
-                    node.makes.push_back(region_id);
-                    node.most_makes = node.most_makes.max(node.makes.len());
+                Output::GenerateSnapshot { region_id } => {
+                    node.snapshot_jobs.push_back(region_id);
+                    node.max_snapshot_jobs = node.max_snapshot_jobs.max(node.snapshot_jobs.len());
                 }
-                Output::ForgetSnapshot { region_id, applied } => {
-                    node.snapshots.forget_received(region_id, applied).unwrap();
+                Output::DeleteReceivedSnapshots { region_id, applied } => {
+                    node.snapshots.delete_received(region_id, applied).unwrap();
                 }
-                Output::ForgetMade { region_id, applied } => {
-                    node.snapshots.forget_made(region_id, applied).unwrap();
+                Output::DeleteGeneratedSnapshot { region_id, applied } => {
+                    node.snapshots.delete_generated(region_id, applied).unwrap();
                 }
                 Output::Reply { token, result } => {
-                    let fate = match result {
-                        Ok(Response::Written(answer)) => Fate::Written(answer),
-                        Ok(Response::Changed(regions)) => Fate::Changed(regions),
-                        Ok(Response::Begun) => Fate::Begun,
-                        Err(error) => Fate::Error(error),
+                    let outcome = match result {
+                        Ok(Response::Written(old_value)) => Outcome::Written(old_value),
+                        Ok(Response::Changed(regions)) => Outcome::Changed(regions),
+                        Ok(Response::Accepted) => Outcome::Accepted,
+                        Err(error) => Outcome::Error(error),
                     };
                     assert!(
-                        self.fates.insert(token, fate).is_none(),
+                        self.outcomes.insert(token, outcome).is_none(),
                         "{token:?} received two responses"
                     );
                 }
                 Output::Read { token, region_id, version, term } => {
                     let snapshot = node.engine.snapshot().unwrap();
-                    let fate = match check_read(&*snapshot, region_id, version, term) {
-                        Ok(region) => self.reads[&token].see(&*snapshot, region),
-                        Err(error) => Fate::Error(error.unwrap()),
+                    let outcome = match check_read(&*snapshot, region_id, version, term) {
+                        Ok(region) => self.reads[&token].read_from(&*snapshot, region),
+                        Err(error) => Outcome::Error(error.unwrap()),
                     };
                     assert!(
-                        self.fates.insert(token, fate).is_none(),
+                        self.outcomes.insert(token, outcome).is_none(),
                         "{token:?} received two responses"
                     );
                 }
                 Output::View(view) => drop(node.views.insert(view.region.id, *view)),
-                Output::Lease { .. } | Output::Gone { .. } => {}
+                Output::Lease { .. } | Output::PeerStopped { .. } => {}
                 Output::Report(report) => {
                     self.reported += 1;
                     self.reports.insert(report.region.id, *report);
                 }
-                Output::AskRegion { region_id } => drop(self.looked_up.insert((id, region_id))),
-                Output::Resolve { since } => node.asks_since = Some(since),
-                Output::Resolved { regions } => node.resolved.extend(regions),
-                Output::ReadAt { number, ts, .. } if !self.commits => {
-                    self.read_at.push((id, ts));
-                    noted.push(number);
+                Output::FetchRegion { region_id } => {
+                    self.fetched_regions.insert((id, region_id));
                 }
-                Output::ReadAt { .. } => {}
+                Output::ScanLocks { since } => node.lock_scan_since = Some(since),
+                Output::Resolved { regions } => node.resolved.extend(regions),
+                Output::CheckReadTs { number, ts, .. } if !self.commit_in_flight => {
+                    self.read_at.push((id, ts));
+                    cleared.push(number);
+                }
+                Output::CheckReadTs { .. } => {}
                 Output::CheckSplit(job) => node.checks.push_back(job),
-                Output::AskSplit { region, keys } => asked.push((region, keys)),
-                Output::WasSplit { regions } => self.was_split.push(regions),
-                Output::HandedOver { gone, stayed } => {
-                    assert!(self.handed_over.insert(id, (gone, stayed)).is_none(), "a drain should be reported only once");
+                Output::AskSplit { region, keys } => split_requests.push((region, keys)),
+                Output::ReportSplit { regions } => self.reported_splits.push(regions),
+                Output::LeadersDrained { transferred, remaining } => {
+                    assert!(
+                        self.drained.insert(id, (transferred, remaining)).is_none(),
+                        "a drain should be reported only once"
+                    );
                 }
             }
         }
-        for letter in letters {
+        for outgoing in messages {
             self.sent += 1;
-            self.post(letter);
+            self.post(outgoing);
         }
-        for number in noted {
-            self.step(id, Input::ReadNoted(number));
+        for number in cleared {
+            self.step(id, Input::ReadCleared(number));
         }
-        for (region, keys) in asked {
+        for (region, keys) in split_requests {
             if !self.splits {
-                self.asked.push((region, keys));
+                self.split_requests.push((region, keys));
                 continue;
             }
             let children = keys.into_iter().map(|key| self.child_at(&region, key)).collect();
@@ -473,10 +488,10 @@ impl Cluster {
         }
     }
 
-    fn step(&mut self, id: StoreId, input: Input<Answer>) {
+    fn step(&mut self, id: StoreId, input: Input<OldValue>) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.store.step(input).unwrap_or_else(|error| panic!("store {id}: {error}"));
-        self.turn(id);
+        self.handle_ready(id);
     }
 
     /// Delivers an input to a store.
@@ -485,8 +500,8 @@ impl Cluster {
     }
 
     /// Delivers the scheduler's state of a region to a store.
-    pub fn region_known(&mut self, id: StoreId, region: Region) {
-        self.step(id, Input::RegionKnown(region));
+    pub fn region_fetched(&mut self, id: StoreId, region: Region) {
+        self.step(id, Input::RegionFetched(region));
     }
 
     /// Delivers one tick to a store.
@@ -498,24 +513,24 @@ impl Cluster {
     /// Returns false if none is ready.
     pub fn work(&mut self, id: StoreId) -> bool {
         let Some(node) = self.nodes.get_mut(&id) else { return false };
-        let mut things: Vec<u64> = Vec::new();
-        let is_there = [
+        let mut ready_jobs: Vec<u64> = Vec::new();
+        let is_ready = [
             node.syncs_log,
-            node.syncs_engine && !self.held.contains(&id),
+            node.syncs_engine && !self.engine_sync_paused.contains(&id),
             !node.tasks.is_empty() && !self.stalled.contains(&id),
-            !node.makes.is_empty(),
+            !node.snapshot_jobs.is_empty(),
             !node.checks.is_empty(),
         ];
-        for (number, is_there) in is_there.into_iter().enumerate() {
-            if is_there {
-                things.push(number as u64);
+        for (number, is_ready) in is_ready.into_iter().enumerate() {
+            if is_ready {
+                ready_jobs.push(number as u64);
             }
         }
-        if things.is_empty() {
+        if ready_jobs.is_empty() {
             return false;
         }
-        let thing = things[self.rng.range(0..things.len() as u64) as usize];
-        let input = match thing {
+        let chosen = ready_jobs[self.rng.range(0..ready_jobs.len() as u64) as usize];
+        let input = match chosen {
             0 => {
                 node.syncs_log = false;
                 Input::LogSynced(node.log_writer.sync().unwrap())
@@ -531,17 +546,17 @@ impl Cluster {
                 Input::Applied(node.applier.apply(tasks).unwrap())
             }
             3 => {
-                let region_id = node.makes.pop_front().unwrap();
-                let descriptor = if self.makes_fail {
+                let region_id = node.snapshot_jobs.pop_front().unwrap();
+                let descriptor = if self.fail_snapshots {
                     None
                 } else {
-                    node.snapshots.make(&*node.engine, region_id).unwrap()
+                    node.snapshots.generate(&*node.engine, region_id).unwrap()
                 };
-                Input::SnapshotMade { region_id, descriptor }
+                Input::SnapshotGenerated { region_id, descriptor }
             }
             _ => {
                 let job = node.checks.pop_front().unwrap();
-                let found = job.run(&*node.engine, &self.config.split, KeyForm::Raw).unwrap();
+                let found = job.run(&*node.engine, &self.config.split, KeyEncoding::Raw).unwrap();
                 let SplitJob { region_id, epoch, .. } = job;
                 Input::SplitChecked { region_id, epoch, found }
             }
@@ -551,7 +566,7 @@ impl Cluster {
     }
 
     /// Performs one random step: a tick, a message delivery or a background job.
-    pub fn anything(&mut self) {
+    pub fn random_step(&mut self) {
         let ids: Vec<StoreId> = self.nodes.keys().copied().collect();
         if ids.is_empty() {
             return;
@@ -573,8 +588,13 @@ impl Cluster {
     ///
     /// # Panics
     /// Panics if `done` is still false after `max_ticks` rounds.
-    pub fn until(&mut self, most: u32, what: &str, mut done: impl FnMut(&mut Cluster) -> bool) {
-        for _ in 0..most {
+    pub fn until(
+        &mut self,
+        max_ticks: u32,
+        condition: &str,
+        mut done: impl FnMut(&mut Cluster) -> bool,
+    ) {
+        for _ in 0..max_ticks {
             let ids: Vec<StoreId> = self.nodes.keys().copied().collect();
             for id in &ids {
                 self.tick(*id);
@@ -592,7 +612,7 @@ impl Cluster {
                 return;
             }
         }
-        panic!("timed out waiting until {what}\n{}", self.describe());
+        panic!("timed out waiting until {condition}\n{}", self.describe());
     }
 
     /// Returns a status line for each peer on each running store.
@@ -622,7 +642,12 @@ impl Cluster {
 
     /// Returns the value of a key in a store's engine.
     pub fn value(&self, id: StoreId, cf: Cf, key: &str) -> Option<Bytes> {
-        self.nodes[&id].engine.snapshot().unwrap().get(Family::from(cf), key.as_bytes()).unwrap()
+        self.nodes[&id]
+            .engine
+            .snapshot()
+            .unwrap()
+            .get(ColumnFamily::from(cf), key.as_bytes())
+            .unwrap()
     }
 
     /// Allocates the IDs for a split of `region` at `key`.
@@ -644,21 +669,25 @@ impl Cluster {
     }
 }
 
-impl Wanted {
-    fn see(&self, snapshot: &dyn engine::Snapshot, region: Region) -> Fate {
+impl ReadTarget {
+    fn read_from(&self, snapshot: &dyn engine::Snapshot, region: Region) -> Outcome {
         match self {
-            Wanted::Key(key) if !region.range.contains(key) => {
+            ReadTarget::Key(key) if !region.range.contains(key) => {
                 let (key, region) = (key.clone(), Box::new(region));
-                Fate::Error(RegionError::KeyNotInRegion { key, region })
+                Outcome::Error(RegionError::KeyNotInRegion { key, region })
             }
-            Wanted::Key(key) => Fate::Read(snapshot.get(Family::Default, key).unwrap()),
-            Wanted::Range(range) => Fate::Scanned(pairs(snapshot, &range.intersect(&region.range))),
+            ReadTarget::Key(key) => {
+                Outcome::Read(snapshot.get(ColumnFamily::Default, key).unwrap())
+            }
+            ReadTarget::Range(range) => {
+                Outcome::Scanned(pairs(snapshot, &range.intersect(&region.range)))
+            }
         }
     }
 }
 
 fn pairs(snapshot: &dyn engine::Snapshot, range: &KeyRange) -> Vec<(Bytes, Bytes)> {
-    let mut iter = snapshot.iter(Family::Default, range).unwrap();
+    let mut iter = snapshot.iter(ColumnFamily::Default, range).unwrap();
     let mut pairs = Vec::new();
     let mut valid = iter.seek_to_first().unwrap();
     while valid {

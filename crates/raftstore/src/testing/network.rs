@@ -36,7 +36,7 @@ impl fmt::Debug for Filter {
 
 /// A message in flight.
 #[derive(Debug)]
-pub(super) struct UnderWay {
+pub(super) struct InFlight {
     /// The arrival time in milliseconds. It is ignored unless the test uses virtual time.
     due: u64,
     message: StoreMessage,
@@ -62,17 +62,18 @@ impl Cluster {
     /// Queues a message for delivery.
     pub(super) fn post(&mut self, message: StoreMessage) {
         let due = self.now + if self.now == 0 { 0 } else { self.rng.range(self.delays.clone()) };
-        self.network.push(UnderWay { due, message });
+        self.network.push(InFlight { due, message });
     }
 
     /// Advances virtual time by one millisecond. Delivers the messages that are due and runs some
     /// background jobs. Each store ticks at its own offset within the [`TICK`] interval.
-    pub fn millisecond(&mut self) {
+    pub fn advance_millisecond(&mut self) {
         self.now += 1;
         let now = self.now;
-        let due: Vec<UnderWay> = self.network.extract_if(.., |under| under.due <= now).collect();
-        for under in due {
-            self.arrive(under.message);
+        let due: Vec<InFlight> =
+            self.network.extract_if(.., |in_flight| in_flight.due <= now).collect();
+        for in_flight in due {
+            self.arrive(in_flight.message);
         }
         let ids: Vec<StoreId> = self.nodes.keys().copied().collect();
         for id in ids {
@@ -89,15 +90,16 @@ impl Cluster {
             return false;
         }
         let at = self.rng.range(0..self.network.len() as u64) as usize;
-        let under = self.network.remove(at);
-        self.arrive(under.message);
+        let in_flight = self.network.remove(at);
+        self.arrive(in_flight.message);
         true
     }
 
     fn arrive(&mut self, message: StoreMessage) {
         let (from, to) = (message.from.store_id, message.to.store_id);
-        let mut is_lost =
-            self.cut.contains(&from) || self.cut.contains(&to) || !self.nodes.contains_key(&to);
+        let mut is_lost = self.isolated.contains(&from)
+            || self.isolated.contains(&to)
+            || !self.nodes.contains_key(&to);
         for Filter(drops) in &mut self.filters {
             is_lost |= drops(&message, &mut self.rng);
         }
@@ -126,11 +128,16 @@ impl Cluster {
         self.slow_snapshots.clear();
         let late = std::mem::take(&mut self.late_snapshots);
         for message in &late {
-            let node = self.nodes.get_mut(&message.to.store_id).expect("the receiving store should be running");
-            node.store.step(Input::Message(Box::new(message.clone()))).expect("the store should handle the snapshot message");
+            let node = self
+                .nodes
+                .get_mut(&message.to.store_id)
+                .expect("the receiving store should be running");
+            node.store
+                .step(Input::Message(Box::new(message.clone())))
+                .expect("the store should handle the snapshot message");
         }
         for StoreMessage { region_id, from, to, .. } in late {
-            self.turn(to.store_id);
+            self.handle_ready(to.store_id);
             self.step(from.store_id, Input::SnapshotSent { region_id, to: to.id, arrived: true });
         }
     }
@@ -140,10 +147,12 @@ impl Cluster {
             return false;
         };
         let (region, applied) = (descriptor.region.id, descriptor.applied);
-        let Some(bytes) = sender.fs.read(&sender.snapshots.made(region, applied)).unwrap() else {
+        let Some(bytes) =
+            sender.fs.read(&sender.snapshots.generated_path(region, applied)).unwrap()
+        else {
             return false;
         };
-        let path: PathBuf = receiver.snapshots.received(region, applied);
+        let path: PathBuf = receiver.snapshots.received_path(region, applied);
         receiver.fs.replace(Path::new(&path), &bytes).unwrap();
         true
     }

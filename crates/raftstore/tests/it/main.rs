@@ -2,10 +2,10 @@
 //! threads, and projects 2B, 2C and 3B of the TinyKV course.
 #![allow(clippy::unwrap_used, reason = "tests report failure by panicking")]
 
-mod alone;
 mod common;
 mod course;
-mod hand_over;
+mod drain;
+mod force_leader;
 mod hibernate;
 mod ids;
 mod project2b;

@@ -25,11 +25,14 @@ fn test_one_snapshot_2c() {
         course.must_put_cf(cf, &format!("k{number}"), &format!("v{number}"));
     }
     course.must_delete_cf(cf, "k2");
-    course.pass(500);
+    course.advance(500);
     course.must_have_cf(1, cf, "k100", None);
     let bases = log_bases(&course, 1);
     let last = course.cluster.nodes[&StoreId(1)].log.bounds(1).unwrap().last_index;
-    assert!(last < bases[&StoreId(2)].0.min(bases[&StoreId(3)].0), "store 1 should need a snapshot to catch up");
+    assert!(
+        last < bases[&StoreId(2)].0.min(bases[&StoreId(3)].0),
+        "store 1 should need a snapshot to catch up"
+    );
     course.heal();
 
     course.must_have_cf(1, cf, "k1", Some("v1"));

@@ -5,7 +5,7 @@
 //! add a peer back to a store.
 
 use crate::course::{Course, SECOND, Settings, bytes, generic::GenericTest};
-use raftstore::testing::Fate;
+use raftstore::testing::Outcome;
 use types::RegionError;
 
 const LIMIT: Option<u64> = Some(100);
@@ -14,7 +14,7 @@ const LIMIT: Option<u64> = Some(100);
 fn test_transfer_leader_3b() {
     let mut course = Course::new(1, 5, Settings::default());
     course.must_transfer_leader(1, 1);
-    course.pass(SECOND);
+    course.advance(SECOND);
     for peer in 2..=5 {
         course.must_transfer_leader(1, peer);
     }
@@ -136,7 +136,7 @@ fn test_one_split_3b() {
     for number in 100..200 {
         course.must_put(&format!("k{number}"), &format!("v{number}"));
     }
-    course.pass(200);
+    course.advance(200);
     course.heal();
 
     let (left, right) = (course.region("k1"), course.region("k2"));
@@ -146,8 +146,10 @@ fn test_one_split_3b() {
     assert_eq!(right.range.end, region.range.end);
 
     let leader = course.leader("k1");
-    let fate = course.once(|cluster| cluster.get(leader, &left, "k2", false));
-    let Fate::Error(RegionError::KeyNotInRegion { key, region }) = fate else { panic!("{fate:?}") };
+    let outcome = course.request_once(|cluster| cluster.get(leader, &left, "k2", false));
+    let Outcome::Error(RegionError::KeyNotInRegion { key, region }) = outcome else {
+        panic!("{outcome:?}")
+    };
     assert_eq!((key, *region), (bytes("k2"), left));
 
     course.must_have(5, "k100", "v100");

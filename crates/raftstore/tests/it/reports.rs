@@ -1,11 +1,11 @@
 //! Tests for region heartbeats and size-based splits.
 
-use crate::common::{config, converge, member, must, must_put, ticks};
+use crate::common::{config, converge, member, must_change_region, must_put, ticks};
 use raftstore::{
     RegionReport, StoreConfig,
     split_check::SplitLimits,
     store::RequestKind,
-    testing::{Cluster, Fate},
+    testing::{Cluster, Outcome},
 };
 use types::{PeerRole, RegionId, StoreId};
 
@@ -14,7 +14,7 @@ fn last(cluster: &Cluster) -> &RegionReport {
 }
 
 #[test]
-fn a_leader_reports_its_region_when_it_begins_and_then_now_and_then() {
+fn leader_reports_on_election_and_periodically() {
     let mut cluster = Cluster::new(1, 3, 3, StoreConfig { report_ticks: 50, ..config() });
     must_put(&mut cluster, "a", "1");
     ticks(&mut cluster, 5);
@@ -35,39 +35,43 @@ fn a_leader_reports_its_region_when_it_begins_and_then_now_and_then() {
 }
 
 #[test]
-fn members_that_lack_much_or_are_silent_are_reported_at_once() {
+fn pending_and_down_peers_are_reported_immediately() {
     let config = StoreConfig { down_ticks: 30, report_ticks: 100_000, ..config() };
     let mut cluster = Cluster::new(2, 4, 3, config);
     must_put(&mut cluster, "a", "1");
     // A learner on an unreachable store is reported as pending, and later as down.
-    cluster.cut.insert(StoreId(4));
+    cluster.isolated.insert(StoreId(4));
     let learner = member(44, 4, PeerRole::Learner);
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers {
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(Some(PeerRole::Learner), learner)],
     });
-    cluster.until(3, "the learner is reported as pending", |cluster| last(cluster).pending_peers == [learner]);
+    cluster.until(3, "the learner is reported as pending", |cluster| {
+        last(cluster).pending_peers == [learner]
+    });
     assert_eq!(last(&cluster).region.peers.len(), 4);
     cluster.until(40, "the learner is reported as down", |cluster| {
         last(cluster).down_peers.iter().any(|(peer, ticks)| *peer == learner && 30 <= *ticks)
     });
-    cluster.cut.clear();
+    cluster.isolated.clear();
     cluster.until(50, "the learner catches up", |cluster| {
         last(cluster).pending_peers.is_empty() && last(cluster).down_peers.is_empty()
     });
 
     // A follower that needs compacted entries is reported as pending.
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let away = *region
+    let lagging = *region
         .peers
         .iter()
         .find(|peer| peer.store_id != leader && peer.role == PeerRole::Voter)
         .unwrap();
-    cluster.cut.insert(away.store_id);
+    cluster.isolated.insert(lagging.store_id);
     for number in 0..100 {
         must_put(&mut cluster, &format!("k{number:03}"), "v");
     }
-    cluster.until(100, "the follower is reported as pending", |cluster| last(cluster).pending_peers == [away]);
-    cluster.cut.clear();
+    cluster.until(100, "the follower is reported as pending", |cluster| {
+        last(cluster).pending_peers == [lagging]
+    });
+    cluster.isolated.clear();
     cluster.until(100, "the follower catches up", |cluster| last(cluster).pending_peers.is_empty());
     converge(&mut cluster);
 }
@@ -79,7 +83,7 @@ fn tiny(max_bytes: u64, split_bytes: u64) -> StoreConfig {
 }
 
 #[test]
-fn a_region_that_grows_is_split_and_the_last_one_too() {
+fn growing_region_splits_repeatedly() {
     let mut cluster = Cluster::new(3, 3, 3, tiny(300, 200));
     cluster.splits = true;
     for number in 0..100 {
@@ -94,8 +98,8 @@ fn a_region_that_grows_is_split_and_the_last_one_too() {
         cluster.reports.values().map(|report| report.region.range.start.len() as u64).sum();
     assert!(0 < reported, "split children should send heartbeats");
     assert_eq!(cluster.reports.len(), regions.len());
-    let told: usize = cluster.was_split.iter().map(|regions| regions.len() - 1).sum();
-    assert_eq!(told, regions.len() - 1);
+    let children: usize = cluster.reported_splits.iter().map(|regions| regions.len() - 1).sum();
+    assert_eq!(children, regions.len() - 1);
     // Wait for the next periodic heartbeats, which carry the region sizes.
     ticks(&mut cluster, 650);
     let size: u64 = cluster.reports.values().map(|report| report.approximate_size).sum();
@@ -104,28 +108,28 @@ fn a_region_that_grows_is_split_and_the_last_one_too() {
 }
 
 #[test]
-fn a_region_is_cut_into_many_at_once() {
+fn large_region_splits_at_multiple_keys() {
     let mut cluster = Cluster::new(4, 3, 3, tiny(300, 200));
     for number in 0..100 {
         must_put(&mut cluster, &format!("k{number:03}"), "123456");
     }
-    cluster.until(30, "the leader requests a split", |cluster| !cluster.asked.is_empty());
+    cluster.until(30, "the leader requests a split", |cluster| !cluster.split_requests.is_empty());
     ticks(&mut cluster, 10);
-    let asked = cluster.asked.len();
-    let (region, keys) = cluster.asked[asked - 1].clone();
+    let request_count = cluster.split_requests.len();
+    let (region, keys) = cluster.split_requests[request_count - 1].clone();
     assert_eq!((keys.len(), &keys[0][..]), (4, &b"k020"[..]));
     // The scheduler allocated no IDs, so the leader repeats the request.
     ticks(&mut cluster, 10);
-    assert_eq!(cluster.asked[asked], (region, keys));
+    assert_eq!(cluster.split_requests[request_count], (region, keys));
     cluster.splits = true;
     cluster.until(30, "the region splits", |cluster| {
         cluster.nodes[&StoreId(1)].store.regions().count() == 5
     });
-    assert_eq!(cluster.was_split.len(), 1);
+    assert_eq!(cluster.reported_splits.len(), 1);
 }
 
 #[test]
-fn a_region_is_halved_when_the_scheduler_wants_it() {
+fn region_splits_in_half_on_request() {
     let mut cluster = Cluster::new(5, 3, 3, config());
     for number in 0..40 {
         must_put(&mut cluster, &format!("k{number:03}"), "123456");
@@ -133,11 +137,11 @@ fn a_region_is_halved_when_the_scheduler_wants_it() {
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let follower = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
     let token = cluster.request(follower, &region, RequestKind::SplitHalf);
-    assert!(matches!(cluster.fates[&token], Fate::Error(_)));
+    assert!(matches!(cluster.outcomes[&token], Outcome::Error(_)));
     let token = cluster.request(leader, &region, RequestKind::SplitHalf);
-    assert_eq!(cluster.fates[&token], Fate::Begun);
-    cluster.until(5, "the leader requests a split", |cluster| !cluster.asked.is_empty());
-    assert_eq!(cluster.asked, [(region, vec!["k020".into()])]);
+    assert_eq!(cluster.outcomes[&token], Outcome::Accepted);
+    cluster.until(5, "the leader requests a split", |cluster| !cluster.split_requests.is_empty());
+    assert_eq!(cluster.split_requests, [(region, vec!["k020".into()])]);
     ticks(&mut cluster, 120);
-    assert_eq!(cluster.asked.len(), 1, "the split should be requested only once");
+    assert_eq!(cluster.split_requests.len(), 1, "the split should be requested only once");
 }

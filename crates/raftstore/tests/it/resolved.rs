@@ -1,28 +1,30 @@
 //! Resolved timestamp tests. The timestamp must reach every replica, never advance unsafely, and
 //! not wake hibernated regions.
 
-use crate::common::{config, converge, must, must_put, ticks};
+use crate::common::{config, converge, must_change_region, must_put, ticks};
 use raftstore::{
     store::{Input, RequestKind},
-    testing::{Cluster, Fate},
+    testing::{Cluster, Outcome},
 };
 use types::{Bytes, KeyRange, RegionId, StoreId, TimeStamp};
 
 /// Returns a region's resolved timestamp on each store.
 fn resolved(cluster: &Cluster, region: RegionId) -> Vec<u64> {
-    let of = |node: &raftstore::testing::Node| node.resolved.get(&region).map_or(0, |ts| ts.0);
-    cluster.nodes.values().map(of).collect()
+    let resolved_ts =
+        |node: &raftstore::testing::Node| node.resolved.get(&region).map_or(0, |ts| ts.0);
+    cluster.nodes.values().map(resolved_ts).collect()
 }
 
 /// Waits for the leader's next lock scan, completes it with `ts` and `locked`, and lets the round
 /// finish.
-fn resolve(cluster: &mut Cluster, leader: StoreId, ts: u64, held: &[(KeyRange, TimeStamp)]) {
-    cluster.until(30, "the store requests a lock scan", |cluster| cluster.resolve(leader, ts, held));
+fn resolve(cluster: &mut Cluster, leader: StoreId, ts: u64, locked: &[(KeyRange, TimeStamp)]) {
+    cluster
+        .until(30, "the store requests a lock scan", |cluster| cluster.resolve(leader, ts, locked));
     ticks(cluster, 3);
 }
 
 #[test]
-fn every_replica_learns_up_to_where_it_has_everything() {
+fn resolved_ts_reaches_every_replica() {
     let mut cluster = Cluster::new(1, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
@@ -33,10 +35,10 @@ fn every_replica_learns_up_to_where_it_has_everything() {
 }
 
 #[test]
-fn a_lock_holds_its_own_region_back_and_no_other() {
+fn lock_holds_back_only_its_own_region() {
     let mut cluster = Cluster::new(2, 3, 3, config());
     must_put(&mut cluster, "a", "1");
-    let regions = must(&mut cluster, "a", |cluster, region| RequestKind::Split {
+    let regions = must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m"), cluster.split_child(region, "t")],
     });
     converge(&mut cluster);
@@ -51,21 +53,21 @@ fn a_lock_holds_its_own_region_back_and_no_other() {
         must_put(&mut cluster, key, "1");
     }
     // Lock one key of the middle region at timestamp 50, and its whole range at timestamp 70.
-    let held =
+    let locked =
         [(KeyRange::new("n", "n\0"), TimeStamp(50)), (KeyRange::new("m", "t"), TimeStamp(70))];
     ticks(&mut cluster, 12);
-    resolve(&mut cluster, leader, 100, &held);
+    resolve(&mut cluster, leader, 100, &locked);
     let found: Vec<Vec<u64>> = regions.iter().map(|region| resolved(&cluster, region.id)).collect();
     assert_eq!(found, [[100; 3], [50; 3], [100; 3]]);
 }
 
 #[test]
-fn what_was_true_of_a_region_is_true_of_its_parts() {
+fn split_children_inherit_resolved_ts() {
     let mut cluster = Cluster::new(3, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let leader = cluster.leader_of(b"a").unwrap().0;
     resolve(&mut cluster, leader, 100, &[]);
-    let regions = must(&mut cluster, "a", |cluster, region| RequestKind::Split {
+    let regions = must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
     converge(&mut cluster);
@@ -77,12 +79,14 @@ fn what_was_true_of_a_region_is_true_of_its_parts() {
 /// An isolated leader may have been deposed without knowing it, and a new leader could commit at
 /// any timestamp.
 #[test]
-fn who_hears_of_no_quorum_resolves_nothing() {
+fn leader_without_quorum_does_not_advance_resolved_ts() {
     let mut cluster = Cluster::new(4, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    cluster.until(30, "the store requests a lock scan", |cluster| cluster.nodes[&leader].asks_since.is_some());
-    cluster.cut.insert(leader);
+    cluster.until(30, "the store requests a lock scan", |cluster| {
+        cluster.nodes[&leader].lock_scan_since.is_some()
+    });
+    cluster.isolated.insert(leader);
     assert!(cluster.resolve(leader, 100, &[]));
     ticks(&mut cluster, 5);
     assert_eq!(resolved(&cluster, region.id), [0; 3]);
@@ -90,28 +94,28 @@ fn who_hears_of_no_quorum_resolves_nothing() {
     cluster.until(60, "a new leader is elected", |cluster| {
         cluster.leader_of(b"a").is_some_and(|(other, _)| other != leader)
     });
-    cluster.cut.clear();
+    cluster.isolated.clear();
     ticks(&mut cluster, 3);
     assert_eq!(resolved(&cluster, region.id), [0; 3]);
 }
 
 /// A lock scan that started before the peer became leader may have missed locks from earlier terms.
 #[test]
-fn a_look_that_began_before_its_leader_did_says_nothing() {
+fn lock_scan_started_before_election_is_ignored() {
     let mut cluster = Cluster::new(5, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let look = |since| Input::Resolve { since, ts: TimeStamp(100), held: Vec::new() };
-    cluster.input(leader, look(0));
+    let scanned = |since| Input::LocksScanned { since, ts: TimeStamp(100), locked: Vec::new() };
+    cluster.input(leader, scanned(0));
     ticks(&mut cluster, 3);
     assert_eq!(resolved(&cluster, region.id), [0; 3]);
-    cluster.input(leader, look(1_000));
+    cluster.input(leader, scanned(1_000));
     ticks(&mut cluster, 3);
     assert_eq!(resolved(&cluster, region.id), [100; 3]);
 }
 
 #[test]
-fn a_replica_that_has_not_applied_everything_waits() {
+fn resolved_ts_waits_for_apply() {
     let mut cluster = Cluster::new(6, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     converge(&mut cluster);
@@ -120,26 +124,27 @@ fn a_replica_that_has_not_applied_everything_waits() {
     cluster.stalled.insert(behind);
     must_put(&mut cluster, "a", "2");
     resolve(&mut cluster, leader, 100, &[]);
-    let of = |cluster: &Cluster| cluster.nodes[&behind].resolved.get(&region.id).copied();
-    assert_eq!(of(&cluster), None);
+    let resolved_ts = |cluster: &Cluster| cluster.nodes[&behind].resolved.get(&region.id).copied();
+    assert_eq!(resolved_ts(&cluster), None);
     cluster.stalled.clear();
     ticks(&mut cluster, 1);
-    assert_eq!(of(&cluster), Some(TimeStamp(100)));
+    assert_eq!(resolved_ts(&cluster), Some(TimeStamp(100)));
 }
 
 #[test]
-fn who_sleeps_is_resolved_and_does_not_wake() {
+fn hibernated_regions_advance_resolved_ts_without_waking() {
     let mut cluster = Cluster::new(7, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let keys: Vec<String> = (0..50).map(|number| format!("k{number:02}")).collect();
-    must(&mut cluster, "a", |cluster, region| RequestKind::Split {
+    must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: keys.iter().map(|key| cluster.split_child(region, key)).collect(),
     });
     converge(&mut cluster);
     cluster.until(80, "all regions hibernate", |cluster| {
-        let sleeps =
-            |node: &raftstore::testing::Node| node.store.sleeping() == node.store.regions().count();
-        cluster.nodes.values().all(sleeps)
+        let is_hibernated = |node: &raftstore::testing::Node| {
+            node.store.hibernated_count() == node.store.regions().count()
+        };
+        cluster.nodes.values().all(is_hibernated)
     });
     let (before, stores) = (cluster.sent, cluster.nodes.keys().copied().collect::<Vec<_>>());
     let mut ts = 0;
@@ -151,7 +156,7 @@ fn who_sleeps_is_resolved_and_does_not_wake() {
         }
         ts == 100
     });
-    assert!(cluster.nodes.values().all(|node| node.store.sleeping() == 51));
+    assert!(cluster.nodes.values().all(|node| node.store.hibernated_count() == 51));
     assert!(cluster.nodes.values().all(|node| node.resolved.len() == 51));
     assert!(cluster.nodes.values().all(|node| node.resolved.values().all(|ts| 45 < ts.0)));
     // Besides pings, each round costs at most three messages per pair of stores, regardless of the
@@ -161,39 +166,39 @@ fn who_sleeps_is_resolved_and_does_not_wake() {
 }
 
 #[test]
-fn a_leader_hears_at_which_timestamp_a_follower_reads_before_it_answers() {
+fn leader_checks_follower_read_ts_before_responding() {
     let mut cluster = Cluster::new(8, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let follower = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
-    cluster.commits = true;
+    cluster.commit_in_flight = true;
     let token = cluster.get_at(follower, &region, "a", TimeStamp(7));
     ticks(&mut cluster, 3);
-    assert_eq!(cluster.fates.get(&token), None, "the read should wait for the in-flight commit");
-    cluster.commits = false;
-    cluster.until(20, "the read completes", |cluster| cluster.fates.contains_key(&token));
-    assert_eq!(cluster.fates[&token], Fate::Read(Some(Bytes::from_static(b"1"))));
+    assert_eq!(cluster.outcomes.get(&token), None, "the read should wait for the in-flight commit");
+    cluster.commit_in_flight = false;
+    cluster.until(20, "the read completes", |cluster| cluster.outcomes.contains_key(&token));
+    assert_eq!(cluster.outcomes[&token], Outcome::Read(Some(Bytes::from_static(b"1"))));
     assert_eq!(cluster.read_at, [(leader, TimeStamp(7))]);
 }
 
 /// The view must show that a snapshot is being installed, because a read during the installation
 /// would see partial data.
 #[test]
-fn a_view_says_when_a_snapshot_replaces_the_data() {
+fn view_shows_snapshot_install_in_progress() {
     let mut cluster = Cluster::new(9, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     converge(&mut cluster);
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let away = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
-    cluster.cut.insert(away);
+    let lagging = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
+    cluster.isolated.insert(lagging);
     (0..60).for_each(|number| must_put(&mut cluster, &format!("b{number}"), "v"));
     cluster.until(100, "the log is compacted", |cluster| {
         let base = cluster.nodes[&leader].log.bounds(region.id.0).map(|bounds| bounds.base_index);
         base.is_some_and(|base| 30 < base)
     });
-    cluster.cut.clear();
-    cluster.stalled.insert(away);
-    let installs = |cluster: &Cluster| cluster.nodes[&away].views[&region.id].installs;
+    cluster.isolated.clear();
+    cluster.stalled.insert(lagging);
+    let installs = |cluster: &Cluster| cluster.nodes[&lagging].views[&region.id].installs;
     cluster.until(200, "the snapshot installation starts", |cluster| installs(cluster).is_none());
     ticks(&mut cluster, 5);
     assert_eq!(installs(&cluster), None, "the installation should still be in progress");

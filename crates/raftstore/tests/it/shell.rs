@@ -12,14 +12,14 @@ use std::{
     time::Duration,
 };
 
-use engine::{Engine, Family, MemoryEngine, Snapshot};
+use engine::{ColumnFamily, Engine, MemoryEngine, Snapshot};
 use raft_log::RaftLog;
 use raftstore::{
     PeerView, RegionReport, StoreConfig, StoreMessage,
     shell::{Commits, Events, Inbox, Options, Parts, StoreHandle, StoreShell, Transport, Waiter},
     snapshot::{Descriptor, Snapshots},
-    split_check::KeyForm,
-    store::{self, DiskRoom, RequestKind, Response, check_read},
+    split_check::KeyEncoding,
+    store::{self, DiskSpace, RequestKind, Response, check_read},
     testing::{KvMachine, command, put},
 };
 use runtime::{Fs, Rng, real::RealClock, sim::SimFs};
@@ -28,27 +28,27 @@ use types::{
     StoreId, TimeStamp,
 };
 
-type Answer = Option<Bytes>;
-type Handle = StoreHandle<Answer, Wait>;
+type OldValue = Option<Bytes>;
+type Handle = StoreHandle<OldValue, ChannelWaiter>;
 
 /// The outcome of a request.
 #[derive(Debug)]
-enum Fate {
-    Answered(Result<(), RegionError>),
-    MayRead,
+enum Outcome {
+    Responded(Result<(), RegionError>),
+    ReadAllowed,
 }
 
 /// A waiter that sends the outcome to a channel.
-struct Wait(Sender<Fate>);
+struct ChannelWaiter(Sender<Outcome>);
 
-impl Waiter<Answer> for Wait {
-    fn answer(self, result: Result<Response<Answer>, RegionError>) -> Option<Waker> {
-        let _ = self.0.send(Fate::Answered(result.map(|_| ())));
+impl Waiter<OldValue> for ChannelWaiter {
+    fn respond(self, result: Result<Response<OldValue>, RegionError>) -> Option<Waker> {
+        let _ = self.0.send(Outcome::Responded(result.map(|_| ())));
         None
     }
 
-    fn may_read(self, _: u64) -> Option<Waker> {
-        let _ = self.0.send(Fate::MayRead);
+    fn allow_read(self, _: u64) -> Option<Waker> {
+        let _ = self.0.send(Outcome::ReadAllowed);
         None
     }
 }
@@ -91,7 +91,7 @@ impl Transport for Link {
         let arrived = match (target, bytes) {
             (Some((handle, fs)), Some(bytes)) => {
                 let snapshots = Snapshots::open(Arc::new(fs.clone()), &dir("snapshots")).unwrap();
-                let path = snapshots.received(descriptor.region.id, descriptor.applied);
+                let path = snapshots.received_path(descriptor.region.id, descriptor.applied);
                 fs.replace(&path, &bytes).unwrap();
                 handle.deliver(vec![*message]) == 1
             }
@@ -104,19 +104,19 @@ impl Transport for Link {
 }
 
 #[derive(Debug)]
-struct Silent;
+struct NoopHooks;
 
-impl Events for Silent {
+impl Events for NoopHooks {
     fn report(&self, _: RegionReport) {}
-    fn ask_region(&self, _: RegionId) {}
+    fn fetch_region(&self, _: RegionId) {}
     fn ask_split(&self, _: Region, _: Vec<Bytes>) {}
-    fn was_split(&self, _: Vec<Region>) {}
+    fn report_split(&self, _: Vec<Region>) {}
     fn stopped(&self, _: &raftstore::Error) {}
 }
 
 /// These tests run no transactions, so every read timestamp check passes.
-impl Commits for Silent {
-    fn are_over(&self, _: &KeyRange, _: TimeStamp) -> bool {
+impl Commits for NoopHooks {
+    fn check_read_ts(&self, _: &KeyRange, _: TimeStamp) -> bool {
         true
     }
 }
@@ -127,7 +127,7 @@ fn dir(name: &str) -> PathBuf {
 
 /// A running store with its handle and engine.
 struct Node {
-    shell: StoreShell<Answer, Wait>,
+    shell: StoreShell<OldValue, ChannelWaiter>,
     handle: Arc<Handle>,
     engine: Arc<MemoryEngine>,
 }
@@ -182,16 +182,16 @@ impl Cluster {
                 fs: fs.clone(),
                 own: id,
             }),
-            events: Arc::new(Silent),
-            commits: Arc::new(Silent),
+            events: Arc::new(NoopHooks),
+            commits: Arc::new(NoopHooks),
             clock: Arc::new(RealClock::new()),
             rng: Rng::new(id.0),
         };
         let options = Options {
             config: StoreConfig::new(id),
             tick: Duration::from_millis(10),
-            key_form: Arc::new(|| KeyForm::Raw),
-            disk_room: Arc::new(DiskRoom::default),
+            key_encoding: Arc::new(|| KeyEncoding::Raw),
+            disk_space: Arc::new(DiskSpace::default),
         };
         let shell = StoreShell::start(options, parts).unwrap();
         let handle = Arc::new(shell.handle().clone());
@@ -209,13 +209,13 @@ impl Cluster {
     /// Waits until the region containing `key` has a leader, and returns the leader's store and
     /// view.
     fn leader(&self, key: &[u8]) -> (StoreId, PeerView) {
-        let leads = |(id, node): (&StoreId, &Node)| {
+        let find_leader = |(id, node): (&StoreId, &Node)| {
             let mut views = node.handle.views().all().into_iter();
             let view = views.find(|view| view.region.range.contains(key))?;
             (view.leader?.id == view.peer_id).then_some((*id, view))
         };
         loop {
-            if let Some(found) = self.nodes.iter().find_map(leads) {
+            if let Some(found) = self.nodes.iter().find_map(find_leader) {
                 return found;
             }
             std::thread::yield_now();
@@ -223,22 +223,27 @@ impl Cluster {
     }
 
     /// Sends a request to the leader, and retries until it succeeds.
-    fn ask(&self, key: &[u8], kind: impl Fn(&Region) -> RequestKind) -> (StoreId, Fate) {
+    fn request(&self, key: &[u8], kind: impl Fn(&Region) -> RequestKind) -> (StoreId, Outcome) {
         loop {
             let (store, view) = self.leader(key);
-            let (sender, fate): (_, Receiver<Fate>) = channel();
+            let (sender, outcome): (_, Receiver<Outcome>) = channel();
             let region = &view.region;
-            self.nodes[&store].handle.ask(region.id, region.epoch, kind(region), Wait(sender));
-            match fate.recv().unwrap() {
-                Fate::Answered(Err(_)) => std::thread::yield_now(),
-                fate => return (store, fate),
+            self.nodes[&store].handle.request(
+                region.id,
+                region.epoch,
+                kind(region),
+                ChannelWaiter(sender),
+            );
+            match outcome.recv().unwrap() {
+                Outcome::Responded(Err(_)) => std::thread::yield_now(),
+                outcome => return (store, outcome),
             }
         }
     }
 
     fn put(&self, key: &str, value: &str) {
         let bytes = Bytes::copy_from_slice(key.as_bytes());
-        self.ask(key.as_bytes(), |_| RequestKind::Write {
+        self.request(key.as_bytes(), |_| RequestKind::Write {
             first: bytes.clone(),
             last: bytes.clone(),
             command: command(&[put(key, value)]),
@@ -248,7 +253,8 @@ impl Cluster {
     }
 
     fn get_by_index(&self, key: &str) -> Option<Bytes> {
-        let (store, _) = self.ask(key.as_bytes(), |_| RequestKind::Read { replica_read: false });
+        let (store, _) =
+            self.request(key.as_bytes(), |_| RequestKind::Read { replica_read: false });
         self.value(&*self.nodes[&store].engine.snapshot().unwrap(), key)
     }
 
@@ -257,7 +263,7 @@ impl Cluster {
         loop {
             for node in self.nodes.values() {
                 let views = node.handle.views();
-                let moment = views.moment();
+                let read_stamp = views.read_stamp();
                 let snapshot = node.engine.snapshot().unwrap();
                 let all = views.all();
                 let Some(view) = all.iter().find(|view| view.region.range.contains(key.as_bytes()))
@@ -265,7 +271,7 @@ impl Cluster {
                     continue;
                 };
                 let id = view.region.id;
-                if views.check(id, moment, |_, holds| holds) == Some(true) {
+                if views.check(id, read_stamp, |_, is_lease_valid| is_lease_valid) == Some(true) {
                     return self.value(&*snapshot, key);
                 }
             }
@@ -274,12 +280,12 @@ impl Cluster {
     }
 
     fn value(&self, snapshot: &dyn Snapshot, key: &str) -> Option<Bytes> {
-        snapshot.get(Family::from(Cf::Default), key.as_bytes()).unwrap()
+        snapshot.get(ColumnFamily::from(Cf::Default), key.as_bytes()).unwrap()
     }
 }
 
 #[test]
-fn writes_survive_the_loss_of_each_store_in_turn() {
+fn writes_survive_repeated_leader_loss() {
     let mut cluster = Cluster::new(3);
     for round in 0..3 {
         for n in 0..20 {
@@ -297,7 +303,7 @@ fn writes_survive_the_loss_of_each_store_in_turn() {
 }
 
 #[test]
-fn a_store_alone_reads_by_its_lease_at_once_and_remembers() {
+fn single_store_serves_lease_reads_and_recovers() {
     let mut cluster = Cluster::new(1);
     cluster.put("a", "1");
     assert_eq!(cluster.get_by_lease("a"), Some(Bytes::from_static(b"1")));
@@ -311,11 +317,11 @@ fn a_store_alone_reads_by_its_lease_at_once_and_remembers() {
 }
 
 #[test]
-fn a_split_region_is_found_on_both_sides() {
+fn both_regions_serve_after_split() {
     let cluster = Cluster::new(3);
     cluster.put("a", "1");
     cluster.put("m", "2");
-    cluster.ask(b"a", |region| RequestKind::Split {
+    cluster.request(b"a", |region| RequestKind::Split {
         children: vec![raftstore::SplitChild {
             start: Bytes::from_static(b"m"),
             region_id: RegionId(2),
@@ -338,7 +344,7 @@ fn a_split_region_is_found_on_both_sides() {
 }
 
 #[test]
-fn who_was_granted_a_read_in_an_earlier_term_may_not_show_a_later_one() {
+fn read_is_rejected_if_snapshot_has_later_term() {
     let cluster = Cluster::new(3);
     cluster.put("a", "1");
     let (leader, view) = cluster.leader(b"a");
@@ -346,6 +352,6 @@ fn who_was_granted_a_read_in_an_earlier_term_may_not_show_a_later_one() {
     let (id, version) = (view.region.id, view.region.epoch.version);
     let term = raftstore::state::apply_state(&*snapshot, id).unwrap().unwrap().term;
     assert!(check_read(&*snapshot, id, version, term).is_ok());
-    let refused = check_read(&*snapshot, id, version, term - 1).unwrap_err().unwrap();
-    assert_eq!(refused, RegionError::NotLeader { region: id, leader: None });
+    let error = check_read(&*snapshot, id, version, term - 1).unwrap_err().unwrap();
+    assert_eq!(error, RegionError::NotLeader { region: id, leader: None });
 }

@@ -1,6 +1,6 @@
 //! Tests for snapshot concurrency limits, file cleanup, and races with splits and conf changes.
 
-use crate::common::{config, converge, must, must_put};
+use crate::common::{config, converge, must_change_region, must_put};
 use raftstore::{StoreConfig, store::RequestKind, testing::Cluster};
 use types::{Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
@@ -10,14 +10,14 @@ fn far_behind(seed: u64, config: StoreConfig) -> (Cluster, StoreId) {
     let mut cluster = Cluster::new(seed, 3, 3, config);
     for (from, at) in [("a", "c"), ("c", "e"), ("e", "g"), ("g", "i")] {
         must_put(&mut cluster, from, "1");
-        must(&mut cluster, from, |cluster, region| RequestKind::Split {
+        must_change_region(&mut cluster, from, |cluster, region| RequestKind::Split {
             children: vec![cluster.split_child(region, at)],
         });
     }
     converge(&mut cluster);
     let (leader, _) = cluster.leader_of(b"a").unwrap();
-    let away = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
-    cluster.cut.insert(away);
+    let lagging = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
+    cluster.isolated.insert(lagging);
     for number in 0..40 {
         for prefix in ["a", "c", "e", "g", "i"] {
             must_put(&mut cluster, &format!("{prefix}{number}"), "v");
@@ -28,16 +28,16 @@ fn far_behind(seed: u64, config: StoreConfig) -> (Cluster, StoreId) {
             let regions = node.store.regions().map(|region| region.id.0).collect::<Vec<_>>();
             regions.iter().all(|region| 20 < node.log.bounds(*region).unwrap().base_index)
         };
-        cluster.nodes.iter().filter(|(id, _)| **id != away).all(|(_, node)| bounds(node))
+        cluster.nodes.iter().filter(|(id, _)| **id != lagging).all(|(_, node)| bounds(node))
     });
-    cluster.cut.clear();
-    (cluster, away)
+    cluster.isolated.clear();
+    (cluster, lagging)
 }
 
 #[test]
-fn few_snapshots_are_made_sent_and_taken_at_once_and_all_files_go() {
+fn snapshot_concurrency_is_limited_and_files_are_deleted() {
     let config = StoreConfig {
-        snapshots_making_max: 1,
+        snapshots_generating_max: 1,
         snapshots_sending_max: 1,
         snapshots_receiving_max: 1,
         snapshot_ticks: 20,
@@ -46,16 +46,22 @@ fn few_snapshots_are_made_sent_and_taken_at_once_and_all_files_go() {
     let (mut cluster, _) = far_behind(1, config);
     converge(&mut cluster);
     for node in cluster.nodes.values() {
-        assert!(node.most_makes <= 1, "{} snapshots were generated concurrently", node.most_makes);
+        assert!(
+            node.max_snapshot_jobs <= 1,
+            "{} snapshots were generated concurrently",
+            node.max_snapshot_jobs
+        );
     }
-    cluster.until(100, "all snapshot files are deleted", |cluster| cluster.snapshot_files().is_empty());
+    cluster.until(100, "all snapshot files are deleted", |cluster| {
+        cluster.snapshot_files().is_empty()
+    });
 }
 
 /// A store tracks its snapshots only in memory, so it must delete the untracked files after a
 /// crash.
 #[test]
-fn a_start_removes_what_is_left() {
-    let (mut cluster, away) = far_behind(2, config());
+fn restart_removes_leftover_snapshot_files() {
+    let (mut cluster, lagging) = far_behind(2, config());
     cluster.until(100, "a snapshot is generated", |cluster| !cluster.snapshot_files().is_empty());
     converge(&mut cluster);
     for id in 1..=3 {
@@ -66,20 +72,20 @@ fn a_start_removes_what_is_left() {
         assert!(cluster.snapshot_files().iter().all(|(store, _)| *store != StoreId(id)));
     }
     converge(&mut cluster);
-    assert!(0 < cluster.nodes[&away].store.regions().count());
+    assert!(0 < cluster.nodes[&lagging].store.regions().count());
 }
 
 #[test]
-fn one_that_could_not_be_made_is_tried_again_later() {
-    let (mut cluster, away) = far_behind(3, StoreConfig { snapshot_ticks: 20, ..config() });
-    cluster.makes_fail = true;
+fn failed_snapshot_generation_is_retried() {
+    let (mut cluster, lagging) = far_behind(3, StoreConfig { snapshot_ticks: 20, ..config() });
+    cluster.fail_snapshots = true;
     let mut ticks = 0;
     cluster.until(200, "the follower catches up", |cluster| {
         ticks += 1;
-        cluster.makes_fail = ticks < 10;
+        cluster.fail_snapshots = ticks < 10;
         let applied = |id: StoreId| cluster.nodes[&id].store.applied(RegionId(1));
         let (leader, _) = cluster.leader_of(b"a").unwrap();
-        applied(away) == applied(leader)
+        applied(lagging) == applied(leader)
     });
     assert!(20 <= ticks, "{ticks} ticks");
     converge(&mut cluster);
@@ -96,13 +102,15 @@ fn split_before_the_snapshot(seed: u64, both: bool) -> (Cluster, Region) {
     must_put(&mut cluster, "a", "1");
     must_put(&mut cluster, "n", "1");
     cluster.slow_snapshots.insert(RegionId(1));
-    must(&mut cluster, "a", |cluster, _| {
+    must_change_region(&mut cluster, "a", |cluster, _| {
         let learner =
             Peer { id: PeerId(cluster.new_id()), store_id: SECOND, role: PeerRole::Learner };
-        RequestKind::ChangeMembers { changes: vec![(Some(PeerRole::Learner), learner)] }
+        RequestKind::ConfChange { changes: vec![(Some(PeerRole::Learner), learner)] }
     });
-    cluster.until(100, "the parent's snapshot is in flight", |cluster| cluster.late_snapshots.len() == 1);
-    let regions = must(&mut cluster, "a", |cluster, region| {
+    cluster.until(100, "the parent's snapshot is in flight", |cluster| {
+        cluster.late_snapshots.len() == 1
+    });
+    let regions = must_change_region(&mut cluster, "a", |cluster, region| {
         let child = cluster.split_child(region, "m");
         if both {
             cluster.slow_snapshots.insert(child.region_id);
@@ -113,7 +121,7 @@ fn split_before_the_snapshot(seed: u64, both: bool) -> (Cluster, Region) {
 }
 
 #[test]
-fn of_two_with_the_same_keys_that_arrive_at_once_one_is_taken() {
+fn only_one_of_two_overlapping_snapshots_is_accepted() {
     let (mut cluster, _) = split_before_the_snapshot(4, true);
     cluster.until(100, "both snapshots are in flight", |cluster| cluster.late_snapshots.len() == 2);
     cluster.end_slow_snapshots();
@@ -122,15 +130,18 @@ fn of_two_with_the_same_keys_that_arrive_at_once_one_is_taken() {
 }
 
 #[test]
-fn a_split_does_not_bring_back_who_is_gone() {
+fn split_does_not_recreate_removed_peer() {
     let (mut cluster, child) = split_before_the_snapshot(5, false);
-    let lives = |cluster: &Cluster| cluster.nodes[&SECOND].store.raft_status(child.id).is_some();
+    let peer_exists =
+        |cluster: &Cluster| cluster.nodes[&SECOND].store.raft_status(child.id).is_some();
     cluster.until(200, "the child exists on the second store", |cluster| {
         cluster.nodes[&SECOND].store.regions().any(|region| region.id == child.id)
     });
     let own = *child.peer_on(SECOND).unwrap();
-    must(&mut cluster, "n", |_, _| RequestKind::ChangeMembers { changes: vec![(None, own)] });
-    cluster.until(200, "the child's peer is destroyed", |cluster| !lives(cluster));
+    must_change_region(&mut cluster, "n", |_, _| RequestKind::ConfChange {
+        changes: vec![(None, own)],
+    });
+    cluster.until(200, "the child's peer is destroyed", |cluster| !peer_exists(cluster));
     // The peer's log is removed after the next engine fsync. Until then, the store rejects
     // snapshots for its range.
     cluster.until(200, "the child's log is removed", |cluster| {
@@ -141,18 +152,20 @@ fn a_split_does_not_bring_back_who_is_gone() {
         let leaders = cluster.nodes[&FIRST].store.applied(RegionId(1));
         cluster.nodes[&SECOND].store.applied(RegionId(1)) == leaders
     });
-    assert!(!lives(&cluster), "the split should not recreate the removed peer");
-    cluster.until(100, "the child's data is deleted", |cluster| cluster.pairs(SECOND, &child).is_empty());
+    assert!(!peer_exists(&cluster), "the split should not recreate the removed peer");
+    cluster.until(100, "the child's data is deleted", |cluster| {
+        cluster.pairs(SECOND, &child).is_empty()
+    });
     converge(&mut cluster);
 }
 
 #[test]
-fn a_change_of_the_members_from_before_a_snapshot_comes_too_late() {
+fn conf_change_older_than_snapshot_is_ignored() {
     let mut cluster = Cluster::new(6, 4, 3, config());
     must_put(&mut cluster, "a", "1");
     let added =
         Peer { id: PeerId(cluster.new_id()), store_id: StoreId(4), role: PeerRole::Learner };
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers {
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(Some(PeerRole::Learner), added)],
     });
     converge(&mut cluster);
@@ -167,19 +180,21 @@ fn a_change_of_the_members_from_before_a_snapshot_comes_too_late() {
     // applies it, so that it misses the exit from the joint configuration.
     cluster.stalled.insert(late);
     let changes = vec![(Some(PeerRole::Voter), added), (Some(PeerRole::Learner), demoted)];
-    cluster.request(leader, &region, RequestKind::ChangeMembers { changes });
+    cluster.request(leader, &region, RequestKind::ConfChange { changes });
     let change = status(&cluster, leader).last_index;
     while status(&cluster, late).committed < change {
-        cluster.anything();
+        cluster.random_step();
     }
-    cluster.cut.insert(late);
+    cluster.isolated.insert(late);
     for number in 0..40 {
         must_put(&mut cluster, &format!("a{number}"), "v");
     }
     cluster
         .until(100, "the log is compacted", |cluster| change < status(cluster, leader).first_index);
-    cluster.cut.clear();
-    cluster.until(100, "the follower receives a snapshot", |cluster| change < status(cluster, late).first_index);
+    cluster.isolated.clear();
+    cluster.until(100, "the follower receives a snapshot", |cluster| {
+        change < status(cluster, late).first_index
+    });
     cluster.stalled.clear();
     converge(&mut cluster);
     assert_eq!(status(&cluster, late).conf, status(&cluster, leader).conf);

@@ -1,17 +1,17 @@
 //! Tests for replication, reads, splits, conf changes and crash recovery on the deterministic test
 //! cluster.
 
-use crate::common::{config, converge, member, must, must_get, must_put, ticks};
+use crate::common::{config, converge, member, must_change_region, must_get, must_put, ticks};
 use raftstore::{
     SplitChild, StoreConfig, StoreMessage,
     message::MessageBody,
-    store::{DiskRoom, Input, RequestKind},
-    testing::{Cluster, Fate, command},
+    store::{DiskSpace, Input, RequestKind},
+    testing::{Cluster, Outcome, command},
 };
 use types::{Peer, PeerId, PeerRole, Region, RegionError, RegionId, StoreId};
 
 #[test]
-fn a_store_alone_serves() {
+fn single_store_serves_and_survives_crash() {
     let mut cluster = Cluster::new(1, 1, 1, config());
     must_put(&mut cluster, "a", "1");
     assert_eq!(must_get(&mut cluster, "a").as_deref(), Some("1"));
@@ -22,7 +22,7 @@ fn a_store_alone_serves() {
 }
 
 #[test]
-fn a_store_whose_log_has_failed_says_so_though_entries_wait_for_it() {
+fn log_failure_is_reported_despite_pending_entries() {
     let mut cluster = Cluster::new(1, 1, 1, config());
     must_put(&mut cluster, "a", "1");
     let (id, region) = cluster.leader_of(b"a").unwrap();
@@ -32,12 +32,12 @@ fn a_store_whose_log_has_failed_says_so_though_entries_wait_for_it() {
     node.break_log();
     // This commits the write, but its entry can no longer be read from the failed log.
     node.store.step(Input::LogSynced(synced)).unwrap();
-    let turned = node.store.turn();
-    assert!(matches!(turned, Err(raftstore::Error::Log(_))), "{turned:?}");
+    let result = node.store.handle_ready();
+    assert!(matches!(result, Err(raftstore::Error::Log(_))), "{result:?}");
 }
 
 #[test]
-fn three_stores_agree_and_survive_the_loss_of_one() {
+fn three_stores_survive_leader_crash() {
     let mut cluster = Cluster::new(2, 3, 3, config());
     for number in 0..50 {
         must_put(&mut cluster, &format!("k{number}"), "v");
@@ -51,31 +51,33 @@ fn three_stores_agree_and_survive_the_loss_of_one() {
 }
 
 #[test]
-fn who_does_not_lead_says_who_does() {
+fn follower_returns_not_leader_with_hint() {
     let mut cluster = Cluster::new(3, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let other = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
     let token = cluster.put(other, &region, "a", "2");
-    let Fate::Error(RegionError::NotLeader { leader: hint, .. }) = &cluster.fates[&token] else {
-        panic!("{:?}", cluster.fates[&token]);
+    let Outcome::Error(RegionError::NotLeader { leader: hint, .. }) = &cluster.outcomes[&token]
+    else {
+        panic!("{:?}", cluster.outcomes[&token]);
     };
     assert_eq!(hint.map(|peer| peer.store_id), Some(leader));
     let token = cluster.put(leader, &Region { id: RegionId(9), ..region.clone() }, "a", "2");
-    assert!(matches!(cluster.fates[&token], Fate::Error(RegionError::RegionNotFound { .. })));
+    assert!(matches!(cluster.outcomes[&token], Outcome::Error(RegionError::RegionNotFound { .. })));
     // A follower serves a replica read after getting a read index from the leader.
     let token = cluster.get(other, &region, "a", true);
-    cluster.until(20, "the follower read completes", |cluster| cluster.fates.contains_key(&token));
-    assert_eq!(cluster.fates[&token], Fate::Read(Some("1".into())));
+    cluster
+        .until(20, "the follower read completes", |cluster| cluster.outcomes.contains_key(&token));
+    assert_eq!(cluster.outcomes[&token], Outcome::Read(Some("1".into())));
 }
 
 #[test]
-fn a_read_waits_for_the_first_commit_of_a_new_leader() {
+fn read_waits_for_new_leaders_first_commit() {
     for loses in [false, true] {
         let mut cluster = Cluster::new(4, 3, 3, config());
         must_put(&mut cluster, "a", "1");
         let (old, _) = cluster.leader_of(b"a").unwrap();
-        cluster.cut.insert(old);
+        cluster.isolated.insert(old);
         // Drop all appends, so that the new leader cannot commit an entry in its term.
         cluster.add_filter(|message, _| match &message.body {
             MessageBody::Raft { message, .. } => {
@@ -88,28 +90,28 @@ fn a_read_waits_for_the_first_commit_of_a_new_leader() {
         });
         let (new, region) = cluster.leader_of(b"a").unwrap();
         let token = cluster.get(new, &region, "a", false);
-        assert_eq!(cluster.fates.get(&token), None);
+        assert_eq!(cluster.outcomes.get(&token), None);
         if loses {
-            cluster.cut.insert(new);
+            cluster.isolated.insert(new);
         }
-        cluster.cut.remove(&old);
+        cluster.isolated.remove(&old);
         cluster.clear_filters();
-        cluster.until(100, "the read completes", |cluster| cluster.fates.contains_key(&token));
-        match (&cluster.fates[&token], loses) {
-            (Fate::Read(value), false) => assert_eq!(value.as_deref(), Some(&b"1"[..])),
-            (Fate::Error(RegionError::NotLeader { .. }), true) => {}
+        cluster.until(100, "the read completes", |cluster| cluster.outcomes.contains_key(&token));
+        match (&cluster.outcomes[&token], loses) {
+            (Outcome::Read(value), false) => assert_eq!(value.as_deref(), Some(&b"1"[..])),
+            (Outcome::Error(RegionError::NotLeader { .. }), true) => {}
             (other, _) => panic!("{other:?}"),
         }
     }
 }
 
 #[test]
-fn a_follower_that_was_away_too_long_gets_a_snapshot() {
+fn lagging_follower_catches_up_by_snapshot() {
     let mut cluster = Cluster::new(4, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, _) = cluster.leader_of(b"a").unwrap();
-    let away = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
-    cluster.cut.insert(away);
+    let lagging = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
+    cluster.isolated.insert(lagging);
     for number in 0..100 {
         must_put(&mut cluster, &format!("k{number:03}"), "v");
     }
@@ -117,21 +119,21 @@ fn a_follower_that_was_away_too_long_gets_a_snapshot() {
         let (leader, _) = cluster.leader_of(b"a").unwrap();
         cluster.nodes[&leader].store.raft_status(RegionId(1)).unwrap().first_index > 60
     });
-    cluster.cut.clear();
+    cluster.isolated.clear();
     converge(&mut cluster);
-    cluster.crash(away);
-    cluster.start(away);
+    cluster.crash(lagging);
+    cluster.start(lagging);
     converge(&mut cluster);
 }
 
 #[test]
-fn a_region_is_split_and_both_parts_serve() {
+fn split_regions_both_serve() {
     let mut cluster = Cluster::new(5, 3, 3, config());
     for key in ["a", "m", "z"] {
         must_put(&mut cluster, key, "1");
     }
     let (_, old) = cluster.leader_of(b"a").unwrap();
-    let regions = must(&mut cluster, "a", |cluster, region| RequestKind::Split {
+    let regions = must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
     assert_eq!(regions.len(), 2);
@@ -145,8 +147,8 @@ fn a_region_is_split_and_both_parts_serve() {
     // A request with the old epoch fails, and the error lists both new regions.
     let (leader, _) = cluster.leader_of(b"a").unwrap();
     let token = cluster.put(leader, &old, "z", "3");
-    let Fate::Error(RegionError::EpochNotMatch { regions }) = &cluster.fates[&token] else {
-        panic!("{:?}", cluster.fates[&token]);
+    let Outcome::Error(RegionError::EpochNotMatch { regions }) = &cluster.outcomes[&token] else {
+        panic!("{:?}", cluster.outcomes[&token]);
     };
     assert_eq!(regions.len(), 2);
     for id in 1..=3 {
@@ -158,51 +160,58 @@ fn a_region_is_split_and_both_parts_serve() {
 }
 
 #[test]
-fn members_come_and_go() {
+fn conf_change_adds_and_removes_peers() {
     let mut cluster = Cluster::new(6, 4, 3, config());
     for number in 0..30 {
         must_put(&mut cluster, &format!("k{number}"), "v");
     }
     let add = |role| {
-        move |_: &mut Cluster, _: &Region| RequestKind::ChangeMembers {
+        move |_: &mut Cluster, _: &Region| RequestKind::ConfChange {
             changes: vec![(Some(role), member(44, 4, role))],
         }
     };
-    must(&mut cluster, "a", add(PeerRole::Learner));
+    must_change_region(&mut cluster, "a", add(PeerRole::Learner));
     converge(&mut cluster);
-    must(&mut cluster, "a", add(PeerRole::Voter));
+    must_change_region(&mut cluster, "a", add(PeerRole::Voter));
     converge(&mut cluster);
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     assert_eq!(region.peers.len(), 4);
-    let gone = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, gone)] });
-    cluster.until(200, "the removed peer is destroyed", |cluster| {
-        cluster.nodes[&gone.store_id].store.regions().count() == 0
+    let removed = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
+        changes: vec![(None, removed)],
     });
-    assert!(cluster.pairs(gone.store_id, &region).is_empty(), "the removed peer's data should be deleted");
+    cluster.until(200, "the removed peer is destroyed", |cluster| {
+        cluster.nodes[&removed.store_id].store.regions().count() == 0
+    });
+    assert!(
+        cluster.pairs(removed.store_id, &region).is_empty(),
+        "the removed peer's data should be deleted"
+    );
     must_put(&mut cluster, "after", "v");
     converge(&mut cluster);
     // Add a new peer on the same store. The first request adds a learner, and the second promotes
     // it.
-    let again = member(55, gone.store_id.0, PeerRole::Voter);
+    let again = member(55, removed.store_id.0, PeerRole::Voter);
     for _ in 0..2 {
-        must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers {
+        must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
             changes: vec![(Some(PeerRole::Voter), again)],
         });
         converge(&mut cluster);
     }
     let (_, region) = cluster.leader_of(b"a").unwrap();
     assert!(region.peers.contains(&again), "the new peer should be promoted to voter");
-    assert_eq!(cluster.nodes[&gone.store_id].store.regions().count(), 1);
+    assert_eq!(cluster.nodes[&removed.store_id].store.regions().count(), 1);
 }
 
 #[test]
-fn a_leader_that_is_removed_goes_and_another_leads() {
+fn removed_leader_is_destroyed_and_replaced() {
     let mut cluster = Cluster::new(7, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let own = *region.peer_on(leader).unwrap();
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, own)] });
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
+        changes: vec![(None, own)],
+    });
     must_put(&mut cluster, "b", "2");
     cluster.until(200, "the old leader is destroyed", |cluster| {
         cluster.nodes[&leader].store.regions().count() == 0
@@ -211,83 +220,103 @@ fn a_leader_that_is_removed_goes_and_another_leads() {
 }
 
 #[test]
-fn a_peer_that_missed_its_removal_is_told() {
+fn peer_that_missed_its_removal_is_notified() {
     let mut cluster = Cluster::new(8, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let gone = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
-    cluster.cut.insert(gone.store_id);
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, gone)] });
-    cluster.cut.clear();
+    let removed = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
+    cluster.isolated.insert(removed.store_id);
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
+        changes: vec![(None, removed)],
+    });
+    cluster.isolated.clear();
     cluster.until(200, "the removed peer is destroyed", |cluster| {
-        cluster.nodes[&gone.store_id].store.regions().count() == 0
+        cluster.nodes[&removed.store_id].store.regions().count() == 0
     });
 }
 
 #[test]
-fn who_reaches_no_member_learns_from_the_scheduler_that_it_is_gone() {
+fn isolated_peer_learns_of_removal_from_scheduler() {
     let mut cluster = Cluster::new(8, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, before) = cluster.leader_of(b"a").unwrap();
-    let gone = *before.peers.iter().find(|peer| peer.store_id != leader).unwrap();
-    cluster.cut.insert(gone.store_id);
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, gone)] });
+    let removed = *before.peers.iter().find(|peer| peer.store_id != leader).unwrap();
+    cluster.isolated.insert(removed.store_id);
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
+        changes: vec![(None, removed)],
+    });
     cluster.until(200, "the peer queries the scheduler", |cluster| {
-        cluster.looked_up.contains(&(gone.store_id, before.id))
+        cluster.fetched_regions.contains(&(removed.store_id, before.id))
     });
     let (_, after) = cluster.leader_of(b"a").unwrap();
-    cluster.region_known(gone.store_id, before.clone());
-    assert_eq!(cluster.nodes[&gone.store_id].store.regions().count(), 1, "an old region state should not destroy the peer");
-    cluster.region_known(leader, after.clone());
-    assert_eq!(cluster.nodes[&leader].store.regions().count(), 1, "a current member should not be destroyed");
-    cluster.region_known(gone.store_id, after);
+    cluster.region_fetched(removed.store_id, before.clone());
+    assert_eq!(
+        cluster.nodes[&removed.store_id].store.regions().count(),
+        1,
+        "an old region state should not destroy the peer"
+    );
+    cluster.region_fetched(leader, after.clone());
+    assert_eq!(
+        cluster.nodes[&leader].store.regions().count(),
+        1,
+        "a current member should not be destroyed"
+    );
+    cluster.region_fetched(removed.store_id, after);
     cluster.until(200, "the removed peer is destroyed", |cluster| {
-        cluster.nodes[&gone.store_id].store.regions().count() == 0
+        cluster.nodes[&removed.store_id].store.regions().count() == 0
     });
-    assert!(cluster.pairs(gone.store_id, &before).is_empty(), "the removed peer's data should be deleted");
+    assert!(
+        cluster.pairs(removed.store_id, &before).is_empty(),
+        "the removed peer's data should be deleted"
+    );
 }
 
 #[test]
-fn a_peer_without_data_learns_from_the_scheduler_that_it_is_gone() {
+fn uninitialized_peer_learns_of_removal_from_scheduler() {
     let mut cluster = Cluster::new(8, 4, 3, config());
     must_put(&mut cluster, "a", "1");
-    cluster.makes_fail = true;
+    cluster.fail_snapshots = true;
     let learner = member(44, 4, PeerRole::Learner);
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers {
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(Some(PeerRole::Learner), learner)],
     });
-    let lives =
+    let peer_exists =
         |cluster: &Cluster, region| cluster.nodes[&StoreId(4)].store.raft_status(region).is_some();
     let region_id = cluster.leader_of(b"a").unwrap().1.id;
-    cluster.until(200, "the learner is created", |cluster| lives(cluster, region_id));
+    cluster.until(200, "the learner is created", |cluster| peer_exists(cluster, region_id));
     let (_, with) = cluster.leader_of(b"a").unwrap();
-    cluster.cut.insert(StoreId(4));
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, learner)] });
+    cluster.isolated.insert(StoreId(4));
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
+        changes: vec![(None, learner)],
+    });
     cluster.until(200, "the learner queries the scheduler", |cluster| {
-        cluster.looked_up.contains(&(StoreId(4), region_id))
+        cluster.fetched_regions.contains(&(StoreId(4), region_id))
     });
     let (_, without) = cluster.leader_of(b"a").unwrap();
     let mut before = with.clone();
     before.peers.pop();
     before.epoch.conf_ver -= 1;
     for old in [before, with] {
-        cluster.region_known(StoreId(4), old);
-        assert!(lives(&cluster, region_id), "an old region state should not destroy the peer");
+        cluster.region_fetched(StoreId(4), old);
+        assert!(
+            peer_exists(&cluster, region_id),
+            "an old region state should not destroy the peer"
+        );
     }
-    cluster.region_known(StoreId(4), without);
-    assert!(!lives(&cluster, region_id));
+    cluster.region_fetched(StoreId(4), without);
+    assert!(!peer_exists(&cluster, region_id));
 }
 
 #[test]
-fn a_joint_change_replaces_a_member() {
+fn joint_conf_change_replaces_peer() {
     let mut cluster = Cluster::new(9, 4, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let old = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers {
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(Some(PeerRole::Learner), member(44, 4, PeerRole::Learner))],
     });
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers {
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![
             (Some(PeerRole::Voter), member(44, 4, PeerRole::Voter)),
             (Some(PeerRole::Learner), old),
@@ -297,7 +326,9 @@ fn a_joint_change_replaces_a_member() {
         let (_, region) = cluster.leader_of(b"a").unwrap();
         region.peers.iter().all(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner))
     });
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, old)] });
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
+        changes: vec![(None, old)],
+    });
     must_put(&mut cluster, "b", "2");
     converge(&mut cluster);
     let (_, region) = cluster.leader_of(b"a").unwrap();
@@ -306,14 +337,14 @@ fn a_joint_change_replaces_a_member() {
 }
 
 #[test]
-fn who_is_silent_gets_no_vote() {
+fn unreachable_learner_is_not_promoted() {
     let mut cluster = Cluster::new(10, 4, 3, config());
     must_put(&mut cluster, "a", "1");
     let change =
-        |role| RequestKind::ChangeMembers { changes: vec![(Some(role), member(44, 4, role))] };
-    must(&mut cluster, "a", |_, _| change(PeerRole::Learner));
+        |role| RequestKind::ConfChange { changes: vec![(Some(role), member(44, 4, role))] };
+    must_change_region(&mut cluster, "a", |_, _| change(PeerRole::Learner));
     ticks(&mut cluster, 20);
-    cluster.cut.insert(StoreId(4));
+    cluster.isolated.insert(StoreId(4));
     for number in 0..40 {
         // Keep writing, so that the region does not hibernate.
         must_put(&mut cluster, "a", &number.to_string());
@@ -321,25 +352,25 @@ fn who_is_silent_gets_no_vote() {
     }
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let token = cluster.request(leader, &region, change(PeerRole::Voter));
-    let fate = &cluster.fates[&token];
-    assert!(matches!(fate, Fate::Error(RegionError::ServerIsBusy { .. })), "{fate:?}");
-    cluster.cut.clear();
-    must(&mut cluster, "a", |_, _| change(PeerRole::Voter));
+    let outcome = &cluster.outcomes[&token];
+    assert!(matches!(outcome, Outcome::Error(RegionError::ServerIsBusy { .. })), "{outcome:?}");
+    cluster.isolated.clear();
+    must_change_region(&mut cluster, "a", |_, _| change(PeerRole::Voter));
     let (_, region) = cluster.leader_of(b"a").unwrap();
     assert_eq!(region.peer_on(StoreId(4)).map(|peer| peer.role), Some(PeerRole::Voter));
 }
 
 #[test]
-fn changes_that_make_no_sense_are_refused_for_good() {
+fn invalid_admin_requests_are_rejected_permanently() {
     let mut cluster = Cluster::new(13, 4, 3, config());
     must_put(&mut cluster, "m", "1");
     let (leader, region) = cluster.leader_of(b"m").unwrap();
     let old = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
     let new = member(44, 4, PeerRole::Voter);
-    let change = |changes| RequestKind::ChangeMembers { changes };
+    let change = |changes| RequestKind::ConfChange { changes };
     let child = cluster.split_child(&region, "m");
     let all = region.peers.iter().map(|peer| (Some(PeerRole::Learner), *peer)).collect();
-    for senseless in [
+    for invalid in [
         // Invalid splits: no split key, a duplicate split key, and the wrong number of peers.
         RequestKind::Split { children: vec![] },
         RequestKind::Split { children: vec![child.clone(), child.clone()] },
@@ -352,46 +383,51 @@ fn changes_that_make_no_sense_are_refused_for_good() {
         change(all),
         RequestKind::TransferLeader { to: PeerId(44) },
     ] {
-        let what = format!("{senseless:?}");
-        let token = cluster.request(leader, &region, senseless);
-        let fate = &cluster.fates[&token];
-        assert!(matches!(fate, Fate::Error(RegionError::Invalid { .. })), "{what}: {fate:?}");
+        let description = format!("{invalid:?}");
+        let token = cluster.request(leader, &region, invalid);
+        let outcome = &cluster.outcomes[&token];
+        assert!(
+            matches!(outcome, Outcome::Error(RegionError::Invalid { .. })),
+            "{description}: {outcome:?}"
+        );
     }
     // Promoting a learner that has not caught up may succeed later, so it must not be rejected as
     // invalid.
-    must(&mut cluster, "m", |_, _| change(vec![(Some(PeerRole::Voter), new)]));
+    must_change_region(&mut cluster, "m", |_, _| change(vec![(Some(PeerRole::Voter), new)]));
     let (leader, region) = cluster.leader_of(b"m").unwrap();
     let token = cluster.request(leader, &region, change(vec![(Some(PeerRole::Voter), new)]));
-    let fate = cluster.fates.get(&token);
-    assert!(!matches!(fate, Some(Fate::Error(RegionError::Invalid { .. }))), "{fate:?}");
+    let outcome = cluster.outcomes.get(&token);
+    assert!(!matches!(outcome, Some(Outcome::Error(RegionError::Invalid { .. }))), "{outcome:?}");
 }
 
 /// A peer must keep its acknowledged entries after a crash, even if its store has a tombstone for
 /// an earlier peer of the region.
 #[test]
-fn who_comes_back_keeps_what_it_has_acknowledged() {
+fn readded_peer_keeps_acknowledged_entries_after_crash() {
     for seed in 0..30 {
         let mut cluster = Cluster::new(seed, 3, 3, config());
         must_put(&mut cluster, "a", "1");
         let (leader, region) = cluster.leader_of(b"a").unwrap();
-        let gone = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
-        must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, gone)] });
+        let removed = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
+        must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
+            changes: vec![(None, removed)],
+        });
         cluster.until(200, "the removed peer is destroyed", |cluster| {
-            cluster.nodes[&gone.store_id].store.regions().count() == 0
+            cluster.nodes[&removed.store_id].store.regions().count() == 0
         });
         let (leader, region) = cluster.leader_of(b"a").unwrap();
-        let again = Peer { id: PeerId(55), role: PeerRole::Learner, ..gone };
+        let again = Peer { id: PeerId(55), role: PeerRole::Learner, ..removed };
         let changes = vec![(Some(PeerRole::Learner), again)];
-        cluster.request(leader, &region, RequestKind::ChangeMembers { changes });
+        cluster.request(leader, &region, RequestKind::ConfChange { changes });
         let mut matched = 0;
         while matched == 0 {
-            cluster.anything();
+            cluster.random_step();
             let peers = cluster.nodes[&leader].store.raft_status(region.id).unwrap().peers;
             matched = peers.iter().find(|peer| peer.id == 55).map_or(0, |peer| peer.matched);
         }
-        cluster.crash(gone.store_id);
-        cluster.start(gone.store_id);
-        let status = cluster.nodes[&gone.store_id].store.raft_status(region.id);
+        cluster.crash(removed.store_id);
+        cluster.start(removed.store_id);
+        let status = cluster.nodes[&removed.store_id].store.raft_status(region.id);
         let last = status.map(|status| status.last_index);
         assert!(
             Some(matched) <= last,
@@ -404,7 +440,7 @@ fn who_comes_back_keeps_what_it_has_acknowledged() {
 /// gap.
 #[test]
 #[should_panic(expected = "entries are missing")]
-fn a_store_whose_engine_has_lost_entries_refuses_to_start() {
+fn store_fails_to_open_if_engine_lost_entries() {
     let mut cluster = Cluster::new(10, 1, 1, config());
     must_put(&mut cluster, "a", "1");
     let (_, first) = cluster.leader_of(b"a").unwrap();
@@ -420,7 +456,7 @@ fn a_store_whose_engine_has_lost_entries_refuses_to_start() {
 }
 
 /// Injects a Raft heartbeat for the peer `to`, as if a leader on another store had sent it.
-fn give_heartbeat(cluster: &mut Cluster, region: &Region, to: Peer) {
+fn inject_heartbeat(cluster: &mut Cluster, region: &Region, to: Peer) {
     let from = *region.peers.iter().find(|peer| peer.store_id != to.store_id).unwrap();
     let body = raft::MessageBody::Heartbeat { commit: 0, round: 1 };
     let message = raft::Message { from: from.id.0, to: to.id.0, term: 90, body };
@@ -431,62 +467,67 @@ fn give_heartbeat(cluster: &mut Cluster, region: &Region, to: Peer) {
 }
 
 #[test]
-fn a_removed_peer_does_not_come_back_and_a_later_one_may() {
+fn tombstone_blocks_removed_peer_but_not_newer_one() {
     let mut cluster = Cluster::new(11, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let gone = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, gone)] });
+    let removed = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
+        changes: vec![(None, removed)],
+    });
     cluster.until(200, "the removed peer is destroyed", |cluster| {
-        cluster.nodes[&gone.store_id].store.regions().count() == 0
+        cluster.nodes[&removed.store_id].store.regions().count() == 0
     });
     let (_, newer) = cluster.leader_of(b"a").unwrap();
-    let lives =
-        |cluster: &Cluster| cluster.nodes[&gone.store_id].store.raft_status(region.id).is_some();
+    let peer_exists =
+        |cluster: &Cluster| cluster.nodes[&removed.store_id].store.raft_status(region.id).is_some();
     for restarts in [false, true] {
         if restarts {
-            cluster.crash(gone.store_id);
-            cluster.start(gone.store_id);
+            cluster.crash(removed.store_id);
+            cluster.start(removed.store_id);
         }
         for known in [&region, &newer] {
-            give_heartbeat(&mut cluster, known, gone);
-            assert!(!lives(&cluster), "the removed peer was recreated (restarts: {restarts})");
+            inject_heartbeat(&mut cluster, known, removed);
+            assert!(
+                !peer_exists(&cluster),
+                "the removed peer was recreated (restarts: {restarts})"
+            );
         }
     }
-    give_heartbeat(&mut cluster, &newer, Peer { id: PeerId(77), ..gone });
-    assert!(lives(&cluster));
+    inject_heartbeat(&mut cluster, &newer, Peer { id: PeerId(77), ..removed });
+    assert!(peer_exists(&cluster));
 }
 
 #[test]
-fn a_region_that_a_split_will_bring_is_not_begun_by_a_message() {
+fn message_does_not_create_peer_of_pending_split() {
     let mut cluster = Cluster::new(12, 3, 3, config());
     for key in ["a", "m", "z"] {
         must_put(&mut cluster, key, "1");
     }
     converge(&mut cluster);
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let away = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
-    cluster.cut.insert(away.store_id);
-    let regions = must(&mut cluster, "a", |cluster, region| RequestKind::Split {
+    let lagging = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
+    cluster.isolated.insert(lagging.store_id);
+    let regions = must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
     let child = regions[1].clone();
-    let own = *child.peer_on(away.store_id).unwrap();
-    give_heartbeat(&mut cluster, &child, own);
-    let status = cluster.nodes[&away.store_id].store.raft_status(child.id);
+    let own = *child.peer_on(lagging.store_id).unwrap();
+    inject_heartbeat(&mut cluster, &child, own);
+    let status = cluster.nodes[&lagging.store_id].store.raft_status(child.id);
     assert!(status.is_none(), "no peer should be created while the parent owns the range");
-    cluster.cut.clear();
+    cluster.isolated.clear();
     converge(&mut cluster);
-    assert_eq!(cluster.nodes[&away.store_id].store.regions().count(), 2);
+    assert_eq!(cluster.nodes[&lagging.store_id].store.regions().count(), 2);
 }
 
 #[test]
-fn a_snapshot_waits_until_nobody_can_come_back_who_had_its_keys() {
+fn snapshot_waits_until_range_change_is_durable() {
     let mut cluster = Cluster::new(17, 3, 3, config());
     let third = StoreId(3);
     must_put(&mut cluster, "a", "1");
-    cluster.cut.insert(third);
-    let regions = must(&mut cluster, "a", |cluster, region| RequestKind::Split {
+    cluster.isolated.insert(third);
+    let regions = must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
     let child = regions[1].id;
@@ -495,8 +536,8 @@ fn a_snapshot_waits_until_nobody_can_come_back_who_had_its_keys() {
     for number in 0..60 {
         must_put(&mut cluster, &format!("n{number}"), "v");
     }
-    cluster.held.insert(third);
-    cluster.cut.clear();
+    cluster.engine_sync_paused.insert(third);
+    cluster.isolated.clear();
     let base = |cluster: &Cluster| {
         cluster.nodes[&third].log.bounds(child.0).map_or(0, |bounds| bounds.base_index)
     };
@@ -512,7 +553,7 @@ fn a_snapshot_waits_until_nobody_can_come_back_who_had_its_keys() {
     // The crash may lose the split, in which case the parent replays it from its log.
     cluster.crash(third);
     cluster.start(third);
-    cluster.held.clear();
+    cluster.engine_sync_paused.clear();
     converge(&mut cluster);
     assert!(5 < base(&cluster), "the child should catch up by snapshot");
 }
@@ -520,17 +561,17 @@ fn a_snapshot_waits_until_nobody_can_come_back_who_had_its_keys() {
 /// Shrinks a two-peer group to one peer, and crashes both stores at varying points. The group must
 /// elect a leader after the restart.
 #[test]
-fn who_stays_alone_leads_after_a_power_cut() {
+fn last_remaining_peer_leads_after_power_loss() {
     for seed in 0..60 {
         let mut cluster = Cluster::new(seed, 2, 2, config());
         must_put(&mut cluster, "a", "1");
         let (leader, region) = cluster.leader_of(b"a").unwrap();
-        let goes_itself = seed % 2 == 0;
-        let gone = region.peers.iter().find(|peer| (peer.store_id == leader) == goes_itself);
-        let changes = vec![(None, *gone.unwrap())];
-        cluster.request(leader, &region, RequestKind::ChangeMembers { changes });
+        let removes_leader = seed % 2 == 0;
+        let removed = region.peers.iter().find(|peer| (peer.store_id == leader) == removes_leader);
+        let changes = vec![(None, *removed.unwrap())];
+        cluster.request(leader, &region, RequestKind::ConfChange { changes });
         for _ in 0..(seed * 7 % 200) {
-            cluster.anything();
+            cluster.random_step();
         }
         for store in [StoreId(1), StoreId(2)] {
             cluster.crash(store);
@@ -545,29 +586,29 @@ fn who_stays_alone_leads_after_a_power_cut() {
 /// A log with few but large entries must be compacted, even if an isolated follower still needs
 /// them.
 #[test]
-fn logs_are_bounded_by_bytes_too() {
+fn log_is_compacted_by_size() {
     let config = StoreConfig {
         log_gc_entries: 1_000_000,
-        log_gc_spare: 1_000_000,
+        log_gc_retain_entries: 1_000_000,
         log_gc_bytes: 20_000,
         ..config()
     };
     let mut cluster = Cluster::new(14, 3, 3, config);
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let away = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
+    let lagging = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
     let bytes = |cluster: &Cluster, id: StoreId| cluster.nodes[&id].log.bytes(region.id.0);
-    cluster.cut.insert(away);
+    cluster.isolated.insert(lagging);
     let value = "v".repeat(1000);
     for number in 0..100 {
         must_put(&mut cluster, &format!("k{number:03}"), &value);
     }
     cluster.until(20, "the logs are compacted", |cluster| {
-        cluster.nodes.keys().all(|id| *id == away || bytes(cluster, *id) <= 21_000)
+        cluster.nodes.keys().all(|id| *id == lagging || bytes(cluster, *id) <= 21_000)
     });
     // The leader retains up to the byte limit for the isolated follower.
     assert!(15_000 < bytes(&cluster, leader));
-    cluster.cut.clear();
+    cluster.isolated.clear();
     converge(&mut cluster);
     // The log size is restored after a restart.
     let before = bytes(&cluster, leader);
@@ -578,23 +619,23 @@ fn logs_are_bounded_by_bytes_too() {
 }
 
 #[test]
-fn a_store_without_space_takes_nothing_that_needs_more() {
+fn low_disk_space_rejects_non_urgent_writes() {
     let mut cluster = Cluster::new(15, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let follower = *cluster.nodes.keys().find(|id| **id != leader).unwrap();
-    let set_room = |cluster: &mut Cluster, id: StoreId, room: DiskRoom| {
+    let set_space = |cluster: &mut Cluster, id: StoreId, space: DiskSpace| {
         let store = &mut cluster.nodes.get_mut(&id).unwrap().store;
-        store.step(Input::DiskRoom(room)).unwrap();
+        store.step(Input::DiskSpace(space)).unwrap();
     };
     // A follower with a full disk does not block writes.
-    set_room(&mut cluster, follower, DiskRoom::None);
+    set_space(&mut cluster, follower, DiskSpace::None);
     must_put(&mut cluster, "b", "2");
-    set_room(&mut cluster, leader, DiskRoom::Little);
+    set_space(&mut cluster, leader, DiskSpace::Low);
     let token = cluster.put(leader, &region, "c", "3");
     assert_eq!(
-        cluster.fates[&token],
-        Fate::Error(RegionError::DiskFull { store: leader, region: region.id })
+        cluster.outcomes[&token],
+        Outcome::Error(RegionError::DiskFull { store: leader, region: region.id })
     );
     assert_eq!(must_get(&mut cluster, "b").as_deref(), Some("2"));
     let key = types::Bytes::from_static(b"b");
@@ -608,37 +649,37 @@ fn a_store_without_space_takes_nothing_that_needs_more() {
         is_urgent: true,
     };
     let token = cluster.request(leader, &region, free);
-    cluster.until(20, "the delete completes", |cluster| cluster.fates.contains_key(&token));
-    assert!(matches!(cluster.fates[&token], Fate::Written(_)));
+    cluster.until(20, "the delete completes", |cluster| cluster.outcomes.contains_key(&token));
+    assert!(matches!(cluster.outcomes[&token], Outcome::Written(_)));
     // A term-bound write is accepted at low disk space only if it is urgent. A full disk rejects
     // even urgent writes.
-    let term = cluster.nodes[&leader].views[&region.id].leads_in.unwrap();
-    let cases = [(DiskRoom::Little, true), (DiskRoom::Little, false), (DiskRoom::None, true)];
-    for (room, frees) in cases {
-        set_room(&mut cluster, leader, room);
+    let term = cluster.nodes[&leader].views[&region.id].leader_term.unwrap();
+    let cases = [(DiskSpace::Low, true), (DiskSpace::Low, false), (DiskSpace::None, true)];
+    for (space, is_urgent) in cases {
+        set_space(&mut cluster, leader, space);
         let (key, command) = (types::Bytes::from_static(b"b"), command(&[]));
         let kind = RequestKind::Write {
             term: Some(term),
-            is_urgent: frees,
+            is_urgent: is_urgent,
             first: key.clone(),
             last: key,
             command,
         };
         let token = cluster.request(leader, &region, kind);
-        cluster.until(20, "the write completes", |cluster| cluster.fates.contains_key(&token));
-        let is_taken = frees && room == DiskRoom::Little;
-        assert_eq!(matches!(cluster.fates[&token], Fate::Written(_)), is_taken);
+        cluster.until(20, "the write completes", |cluster| cluster.outcomes.contains_key(&token));
+        let is_accepted = is_urgent && space == DiskSpace::Low;
+        assert_eq!(matches!(cluster.outcomes[&token], Outcome::Written(_)), is_accepted);
     }
-    must(&mut cluster, "a", |cluster, region| RequestKind::Split {
+    must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
-    set_room(&mut cluster, leader, DiskRoom::Enough);
+    set_space(&mut cluster, leader, DiskSpace::Sufficient);
     must_put(&mut cluster, "c", "3");
     assert_eq!(must_get(&mut cluster, "b"), None);
 }
 
 #[test]
-fn what_a_split_has_made_outlives_a_parent_that_is_gone_before() {
+fn split_child_survives_destroyed_parent() {
     let mut cluster = Cluster::new(18, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     must_put(&mut cluster, "z", "2");
@@ -646,13 +687,15 @@ fn what_a_split_has_made_outlives_a_parent_that_is_gone_before() {
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let slow = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
     cluster.stalled.insert(slow.store_id);
-    must(&mut cluster, "a", |cluster, region| RequestKind::Split {
+    must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
     // Replace the stalled store's peer of the parent before that peer applies the split.
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers { changes: vec![(None, slow)] });
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
+        changes: vec![(None, slow)],
+    });
     let again = member(55, slow.store_id.0, PeerRole::Learner);
-    must(&mut cluster, "a", |_, _| RequestKind::ChangeMembers {
+    must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {
         changes: vec![(Some(PeerRole::Learner), again)],
     });
     cluster.until(200, "the old peer is destroyed", |cluster| {
@@ -669,7 +712,7 @@ fn what_a_split_has_made_outlives_a_parent_that_is_gone_before() {
 /// The child's peer is replaced too. The store must not install the child's snapshot before it has
 /// applied the split.
 #[test]
-fn who_comes_back_waits_for_the_split_that_has_made_its_region() {
+fn readded_peer_waits_for_unapplied_split() {
     let mut cluster = Cluster::new(19, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     must_put(&mut cluster, "z", "2");
@@ -677,23 +720,25 @@ fn who_comes_back_waits_for_the_split_that_has_made_its_region() {
     let (leader, region) = cluster.leader_of(b"a").unwrap();
     let slow = region.peers.iter().find(|peer| peer.store_id != leader).unwrap().store_id;
     cluster.stalled.insert(slow);
-    must(&mut cluster, "a", |cluster, region| RequestKind::Split {
+    must_change_region(&mut cluster, "a", |cluster, region| RequestKind::Split {
         children: vec![cluster.split_child(region, "m")],
     });
     ticks(&mut cluster, 10);
-    cluster.cut.insert(slow);
+    cluster.isolated.insert(slow);
     for number in 0..60 {
         must_put(&mut cluster, &format!("b{number}"), "v");
     }
-    cluster.cut.clear();
+    cluster.isolated.clear();
     let base = |cluster: &Cluster| cluster.nodes[&slow].log.bounds(region.id.0).unwrap().base_index;
     cluster.until(200, "the follower receives a snapshot", |cluster| 40 < base(cluster));
 
     for (key, id) in [("a", 5001), ("z", 5002)] {
         let old = *cluster.leader_of(key.as_bytes()).unwrap().1.peer_on(slow).unwrap();
         let new = member(id, slow.0, PeerRole::Learner);
-        must(&mut cluster, key, |_, _| RequestKind::ChangeMembers { changes: vec![(None, old)] });
-        must(&mut cluster, key, |_, _| RequestKind::ChangeMembers {
+        must_change_region(&mut cluster, key, |_, _| RequestKind::ConfChange {
+            changes: vec![(None, old)],
+        });
+        must_change_region(&mut cluster, key, |_, _| RequestKind::ConfChange {
             changes: vec![(Some(PeerRole::Learner), new)],
         });
         ticks(&mut cluster, 60);
@@ -706,12 +751,13 @@ fn who_comes_back_waits_for_the_split_that_has_made_its_region() {
 }
 
 #[test]
-fn what_was_decided_in_one_term_is_not_written_in_another() {
+fn term_bound_write_is_rejected_in_later_term() {
     let mut cluster = Cluster::new(17, 3, 3, config());
     must_put(&mut cluster, "a", "1");
     let (leader, region) = cluster.leader_of(b"a").unwrap();
-    let leads_in = |cluster: &Cluster, id: StoreId| cluster.nodes[&id].views[&region.id].leads_in;
-    let before = leads_in(&cluster, leader).unwrap();
+    let leader_term =
+        |cluster: &Cluster, id: StoreId| cluster.nodes[&id].views[&region.id].leader_term;
+    let before = leader_term(&cluster, leader).unwrap();
     let write_in = |cluster: &mut Cluster, id: StoreId, term: u64| {
         let key = types::Bytes::from_static(b"a");
         let put =
@@ -725,10 +771,10 @@ fn what_was_decided_in_one_term_is_not_written_in_another() {
             command,
         };
         let token = cluster.request(id, &region, kind);
-        cluster.until(20, "the write completes", |cluster| cluster.fates.contains_key(&token));
-        cluster.fates[&token].clone()
+        cluster.until(20, "the write completes", |cluster| cluster.outcomes.contains_key(&token));
+        cluster.outcomes[&token].clone()
     };
-    assert!(matches!(write_in(&mut cluster, leader, before), Fate::Written(_)));
+    assert!(matches!(write_in(&mut cluster, leader, before), Outcome::Written(_)));
 
     // Transfer the leadership away and back. Another leader could have written in between.
     let other = *region.peers.iter().find(|peer| peer.store_id != leader).unwrap();
@@ -736,12 +782,12 @@ fn what_was_decided_in_one_term_is_not_written_in_another() {
     for (from, to) in [(leader, other), (other.store_id, own)] {
         cluster.request(from, &region, RequestKind::TransferLeader { to: to.id });
         cluster.until(60, "the leader transfer completes", |cluster| {
-            leads_in(cluster, to.store_id).is_some() && leads_in(cluster, from).is_none()
+            leader_term(cluster, to.store_id).is_some() && leader_term(cluster, from).is_none()
         });
     }
-    let after = leads_in(&cluster, leader).unwrap();
+    let after = leader_term(&cluster, leader).unwrap();
     assert!(before < after);
-    let refused = write_in(&mut cluster, leader, before);
-    assert!(matches!(refused, Fate::Error(RegionError::NotLeader { .. })), "{refused:?}");
-    assert!(matches!(write_in(&mut cluster, leader, after), Fate::Written(_)));
+    let rejected = write_in(&mut cluster, leader, before);
+    assert!(matches!(rejected, Outcome::Error(RegionError::NotLeader { .. })), "{rejected:?}");
+    assert!(matches!(write_in(&mut cluster, leader, after), Outcome::Written(_)));
 }

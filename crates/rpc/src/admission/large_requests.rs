@@ -3,8 +3,8 @@
 //! All requests on a connection run in that connection's task, and all connection tasks share a few
 //! threads. Decoding, processing or encoding a message of several MiB takes as long as a thousand
 //! gets, and would stall the other connections on the thread. A task that is about to do such work
-//! calls [`runtime::aside::turn`], which migrates the whole connection to this pool. The connection
-//! migrates back once it has had no large requests for a while.
+//! calls [`runtime::offload::enter_heavy`], which migrates the whole connection to this pool. The
+//! connection migrates back once it has had no large requests for a while.
 
 use std::{
     fmt,
@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use runtime::aside::{self, Pool};
+use runtime::offload::{self, Pool};
 use tokio::{
     runtime::{Builder, Handle, Runtime},
     task::JoinSet,
@@ -22,48 +22,53 @@ use tokio::{
 };
 
 /// A connection returns to the main runtime after this long without a large request.
-const CALM: Duration = Duration::from_secs(1);
+const COOLDOWN: Duration = Duration::from_secs(1);
 
 type Connection = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The thread pool for large requests. Its threads start on first use. Clones share the pool.
 #[derive(Clone)]
-pub struct Aside(Arc<Threads>);
+pub struct LargeRequestPool(Arc<Threads>);
 
 struct Threads {
     count: usize,
-    calm: Duration,
+    cooldown: Duration,
     state: Mutex<State>,
 }
 
 enum State {
-    NotNeeded,
+    NotStarted,
     Running(Runtime),
     /// The pool was stopped or failed to start. Connections stay on the main runtime.
-    Gone,
+    Stopped,
 }
 
-impl Aside {
+impl LargeRequestPool {
     /// Creates a pool with `count` threads.
-    pub fn new(count: usize) -> Aside {
-        Aside::calm_after(CALM, count)
+    pub fn new(count: usize) -> LargeRequestPool {
+        LargeRequestPool::with_cooldown(COOLDOWN, count)
     }
 
-    fn calm_after(calm: Duration, count: usize) -> Aside {
-        Aside(Arc::new(Threads { count, calm, state: Mutex::new(State::NotNeeded) }))
+    fn with_cooldown(cooldown: Duration, count: usize) -> LargeRequestPool {
+        LargeRequestPool(Arc::new(Threads {
+            count,
+            cooldown,
+            state: Mutex::new(State::NotStarted),
+        }))
     }
 
     /// Serves a connection until it closes. The connection runs on the caller's runtime, except
     /// while it handles large requests.
     pub async fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
         let mut connection: Connection = Box::pin(connection);
-        while let Some(busy) = Stay::at(Pool::Front, connection, self.0.calm).await {
-            let Some(threads) = self.0.threads() else { return busy.await };
+        while let Some(migrating) = RunOnPool::new(Pool::Main, connection, self.0.cooldown).await {
+            let Some(threads) = self.0.threads() else { return migrating.await };
             // The `JoinSet` aborts the connection if this future is dropped.
-            let mut there = JoinSet::new();
-            there.spawn_on(Stay::at(Pool::Aside, busy, self.0.calm), &threads);
-            match there.join_next().await {
-                Some(Ok(Some(calm))) => connection = calm,
+            let mut tasks = JoinSet::new();
+            tasks
+                .spawn_on(RunOnPool::new(Pool::LargeRequest, migrating, self.0.cooldown), &threads);
+            match tasks.join_next().await {
+                Some(Ok(Some(returned))) => connection = returned,
                 // The connection closed or panicked. The panic hook has already reported a panic.
                 _ => return,
             }
@@ -72,21 +77,21 @@ impl Aside {
 
     /// Stops the pool and drops its connections. Blocks until the threads have exited.
     pub fn stop(&self) {
-        let before = std::mem::replace(&mut *self.0.state(), State::Gone);
-        drop(before);
+        let previous = std::mem::replace(&mut *self.0.state(), State::Stopped);
+        drop(previous);
     }
 }
 
-impl Default for Aside {
-    fn default() -> Aside {
-        Aside::new(1)
+impl Default for LargeRequestPool {
+    fn default() -> LargeRequestPool {
+        LargeRequestPool::new(1)
     }
 }
 
 impl Threads {
     fn threads(&self) -> Option<Handle> {
         let mut state = self.state();
-        if let State::NotNeeded = &*state {
+        if let State::NotStarted = &*state {
             let threads = Builder::new_multi_thread()
                 .worker_threads(self.count)
                 .thread_name("tinykv-large")
@@ -94,15 +99,16 @@ impl Threads {
                 .build();
             *state = threads.map_or_else(
                 |error| {
-                    tracing::warn!(%error, "failed to start large-request thread pool, large requests may delay other requests");
-                    State::Gone
+                    tracing::warn!(%error, "failed to start large-request thread pool, large requests may delay \
+                         other requests");
+                    State::Stopped
                 },
                 State::Running,
             );
         }
         match &*state {
             State::Running(threads) => Some(threads.handle().clone()),
-            State::NotNeeded | State::Gone => None,
+            State::NotStarted | State::Stopped => None,
         }
     }
 
@@ -115,14 +121,14 @@ impl Threads {
 impl Drop for Threads {
     /// Shuts down without joining the threads, since this may run on one of them.
     fn drop(&mut self) {
-        let before = std::mem::replace(&mut *self.state(), State::Gone);
-        if let State::Running(threads) = before {
+        let previous = std::mem::replace(&mut *self.state(), State::Stopped);
+        if let State::Running(threads) = previous {
             threads.shutdown_background();
         }
     }
 }
 
-impl fmt::Debug for Aside {
+impl fmt::Debug for LargeRequestPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LargeRequestPool").field("threads", &self.0.count).finish_non_exhaustive()
     }
@@ -130,41 +136,46 @@ impl fmt::Debug for Aside {
 
 /// A future that polls a connection for as long as it belongs on the current pool. Resolves to the
 /// connection when it should migrate, or to `None` when it has closed.
-struct Stay {
-    place: Pool,
+struct RunOnPool {
+    pool: Pool,
     connection: Option<Connection>,
-    calm: Duration,
+    cooldown: Duration,
     /// When the connection last handled a large request.
-    busy_at: Instant,
+    last_large_request: Instant,
 }
 
-impl Stay {
-    fn at(place: Pool, connection: Connection, calm: Duration) -> Stay {
-        Stay { place, connection: Some(connection), calm, busy_at: Instant::now() }
+impl RunOnPool {
+    fn new(pool: Pool, connection: Connection, cooldown: Duration) -> RunOnPool {
+        RunOnPool {
+            pool,
+            connection: Some(connection),
+            cooldown,
+            last_large_request: Instant::now(),
+        }
     }
 }
 
-impl Future for Stay {
+impl Future for RunOnPool {
     type Output = Option<Connection>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Connection>> {
         let this = &mut *self;
         let Some(connection) = &mut this.connection else { return Poll::Ready(None) };
-        let (polled, is_busy) = aside::polled(this.place, || connection.as_mut().poll(cx));
+        let (polled, is_busy) = offload::poll_on(this.pool, || connection.as_mut().poll(cx));
         if polled.is_ready() {
             this.connection = None;
             return Poll::Ready(None);
         }
-        let goes = match this.place {
-            Pool::Front => is_busy,
+        let should_migrate = match this.pool {
+            Pool::Main => is_busy,
             _ if is_busy => {
-                this.busy_at = Instant::now();
-                this.calm.is_zero()
+                this.last_large_request = Instant::now();
+                this.cooldown.is_zero()
             }
-            _ => this.calm <= this.busy_at.elapsed(),
+            _ => this.cooldown <= this.last_large_request.elapsed(),
         };
         // The next poll, on the other pool, registers a new waker.
-        if goes { Poll::Ready(this.connection.take()) } else { Poll::Pending }
+        if should_migrate { Poll::Ready(this.connection.take()) } else { Poll::Pending }
     }
 }
 
@@ -177,42 +188,43 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_is_elsewhere_while_it_has_something_large() {
-        let (say, mut said) = mpsc::unbounded_channel();
-        let here = move || say.send(thread::current().id()).unwrap();
+    async fn connection_migrates_during_large_request() {
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        let record_thread = move || sender.send(thread::current().id()).unwrap();
         let connection = async move {
-            here();
-            aside::turn().await;
-            here();
+            record_thread();
+            offload::enter_heavy().await;
+            record_thread();
             tokio::task::yield_now().await;
-            here();
+            record_thread();
         };
-        let aside = Aside::calm_after(Duration::ZERO, 1);
-        aside.serve(connection).await;
-        let threads = [said.recv().await, said.recv().await, said.recv().await].map(Option::unwrap);
+        let pool = LargeRequestPool::with_cooldown(Duration::ZERO, 1);
+        pool.serve(connection).await;
+        let threads = [receiver.recv().await, receiver.recv().await, receiver.recv().await]
+            .map(Option::unwrap);
         assert_eq!([threads[0], threads[2]], [thread::current().id(); 2]);
         assert_ne!(threads[1], threads[0]);
     }
 
     #[tokio::test]
-    async fn without_threads_it_goes_on_where_it_is() {
-        let aside = Aside::new(1);
-        aside.stop();
-        aside.serve(aside::turn()).await;
+    async fn connection_runs_in_place_after_pool_stops() {
+        let pool = LargeRequestPool::new(1);
+        pool.stop();
+        pool.serve(offload::enter_heavy()).await;
     }
 
     #[tokio::test]
-    async fn who_ends_the_serving_ends_the_connection() {
-        let (held, mut gone) = mpsc::channel::<()>(1);
-        let aside = Aside::new(1);
+    async fn aborting_serve_drops_connection() {
+        let (sender, mut receiver) = mpsc::channel::<()>(1);
+        let pool = LargeRequestPool::new(1);
         let connection = async move {
-            aside::turn().await;
-            held.send(()).await.unwrap();
+            offload::enter_heavy().await;
+            sender.send(()).await.unwrap();
             std::future::pending::<()>().await;
         };
-        let serving = tokio::spawn(async move { aside.serve(connection).await });
-        assert_eq!(gone.recv().await, Some(()));
+        let serving = tokio::spawn(async move { pool.serve(connection).await });
+        assert_eq!(receiver.recv().await, Some(()));
         serving.abort();
-        assert_eq!(gone.recv().await, None);
+        assert_eq!(receiver.recv().await, None);
     }
 }

@@ -7,17 +7,17 @@ use super::{Limits, key_scope::command_is_in};
 use crate::{methods::needed_by_command, net::acceptor::Caller};
 
 /// Authorizes the batches of one BatchCommands stream.
-pub struct StreamRights {
+pub struct StreamAuthorizer {
     caller: Caller,
     /// The client's limits when the stream was opened. If they change, the client must open a new
     /// stream.
     limits: Option<Limits>,
 }
 
-impl StreamRights {
+impl StreamAuthorizer {
     /// Records the caller's limits at the start of a stream.
-    pub fn new(caller: Caller) -> StreamRights {
-        StreamRights { limits: Limits::of(&caller), caller }
+    pub fn new(caller: Caller) -> StreamAuthorizer {
+        StreamAuthorizer { limits: Limits::of(&caller), caller }
     }
 
     /// Returns the client's limits, or `None` if it may write every key.
@@ -31,11 +31,13 @@ impl StreamRights {
         let role = commands().filter_map(needed_by_command).max();
         role.map_or(Ok(()), |role| self.caller.check(role))?;
         if Limits::of(&self.caller) != self.limits {
-            return Err(Status::unavailable("the permissions of the client certificate have changed: reopen the stream"));
+            return Err(Status::unavailable(
+                "the permissions of the client certificate have changed: reopen the stream",
+            ));
         }
-        match self.limits().and_then(Limits::space) {
-            Some(space) if !commands().all(|command| command_is_in(command, space)) => {
-                Err(self.caller.refuse_keys(space))
+        match self.limits().and_then(Limits::scope) {
+            Some(scope) if !commands().all(|command| command_is_in(command, scope)) => {
+                Err(self.caller.reject_out_of_scope(scope))
             }
             _ => Ok(()),
         }

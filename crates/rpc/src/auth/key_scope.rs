@@ -29,21 +29,21 @@ pub enum Primary {
 
 /// The set of keys under a prefix.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Space {
+pub struct KeyScope {
     prefix: Bytes,
     /// The number of leading key bytes to skip before matching the prefix. In API v2 these hold the
     /// mode byte and the keyspace ID.
     skipped: usize,
 }
 
-impl Space {
-    pub(super) fn new(prefix: Bytes, api: ApiMode) -> Space {
+impl KeyScope {
+    pub(super) fn new(prefix: Bytes, api: ApiMode) -> KeyScope {
         let skipped = if api == ApiMode::V2 { 4 } else { 0 };
-        Space { prefix, skipped }
+        KeyScope { prefix, skipped }
     }
 
     /// Returns whether `key` is in the scope.
-    pub fn has(&self, key: &[u8]) -> bool {
+    pub fn contains(&self, key: &[u8]) -> bool {
         // In API v2, SQL keys (`m…`, `t…`) belong to no keyspace and are never in a scope.
         let is_in_keyspace = self.skipped == 0 || matches!(key.first(), Some(b'r' | b'x'));
         is_in_keyspace && key.get(self.skipped..).is_some_and(|key| key.starts_with(&self.prefix))
@@ -51,13 +51,13 @@ impl Space {
 
     /// Returns whether a key is in the scope, given in the encoding used for region boundaries.
     /// `mode` is the key mode of an API v1 cluster.
-    pub fn has_stored(&self, stored: &[u8], mode: Option<KeyMode>) -> bool {
-        let has_encoded = || key::decode_exact(stored).is_some_and(|key| self.has(&key));
+    pub fn contains_stored(&self, stored: &[u8], mode: Option<KeyMode>) -> bool {
+        let contains_encoded = || key::decode_exact(stored).is_some_and(|key| self.contains(&key));
         match mode {
-            _ if self.skipped != 0 => has_encoded(),
-            Some(KeyMode::Txn) => has_encoded(),
-            Some(KeyMode::Raw) => self.has(stored),
-            None => self.has(stored) || has_encoded(),
+            _ if self.skipped != 0 => contains_encoded(),
+            Some(KeyMode::Txn) => contains_encoded(),
+            Some(KeyMode::Raw) => self.contains(stored),
+            None => self.contains(stored) || contains_encoded(),
         }
     }
 
@@ -77,7 +77,7 @@ impl Space {
 
     /// Classifies the primary key in a request.
     pub fn primary(&self, named: &[u8]) -> Primary {
-        if self.has(named) {
+        if self.contains(named) {
             return Primary::Inside;
         }
         let Some((keyspace, rest)) = named.split_at_checked(self.skipped) else {
@@ -87,7 +87,7 @@ impl Space {
         match name.and_then(|name| name.strip_prefix(ALIAS_MARKER)) {
             Some([]) => Primary::Unnamed,
             Some(name) => match [keyspace, name].concat() {
-                key if self.has(&key) => Primary::Of(key.into()),
+                key if self.contains(&key) => Primary::Of(key.into()),
                 _ => Primary::Outside,
             },
             None => Primary::Outside,
@@ -99,45 +99,47 @@ impl Space {
     }
 
     /// Returns whether all of `keys` are in the scope.
-    pub fn has_all<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
-        keys.into_iter().all(|key| self.has(key))
+    pub fn contains_all<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
+        keys.into_iter().all(|key| self.contains(key))
     }
 
     /// Returns whether the entire range `[low, high)` is in the scope.
-    fn has_range(&self, low: &[u8], high: &[u8]) -> bool {
+    fn contains_range(&self, low: &[u8], high: &[u8]) -> bool {
         let halves = (low.split_at_checked(self.skipped), high.split_at_checked(self.skipped));
-        let (Some((keyspace, _)), Some((same, high))) = halves else { return false };
-        let ends_with_them = !high.is_empty() && high == key::prefix_end(&self.prefix);
-        self.has(low) && keyspace == same && (high.starts_with(&self.prefix) || ends_with_them)
+        let (Some((keyspace, _)), Some((high_keyspace, high))) = halves else { return false };
+        let ends_at_prefix_end = !high.is_empty() && high == key::prefix_end(&self.prefix);
+        self.contains(low)
+            && keyspace == high_keyspace
+            && (high.starts_with(&self.prefix) || ends_at_prefix_end)
     }
 
     /// Returns whether a scan's range is in the scope. A reverse scan has its bounds swapped.
-    fn has_scan(&self, start: &[u8], end: &[u8], reverse: bool) -> bool {
+    fn contains_scan(&self, start: &[u8], end: &[u8], reverse: bool) -> bool {
         let (low, high) = if reverse { (end, start) } else { (start, end) };
-        self.has_range(low, high)
+        self.contains_range(low, high)
     }
 
-    fn has_ranges(&self, ranges: &[kvrpcpb::KeyRange], reverse: bool) -> bool {
-        ranges.iter().all(|range| self.has_scan(&range.start_key, &range.end_key, reverse))
+    fn contains_ranges(&self, ranges: &[kvrpcpb::KeyRange], reverse: bool) -> bool {
+        ranges.iter().all(|range| self.contains_scan(&range.start_key, &range.end_key, reverse))
     }
 }
 
-impl fmt::Display for Space {
+impl fmt::Display for KeyScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "keys with prefix {}", key::display(&self.prefix))
     }
 }
 
 /// A request that can be checked against a key scope.
-pub trait InSpace {
+pub trait InScope {
     /// Returns whether the request only accesses keys in `scope`.
-    fn is_in(&self, space: &Space) -> bool;
+    fn is_in(&self, scope: &KeyScope) -> bool;
 }
 
 macro_rules! requests {
     ($($($request:ident)::+: |$this:ident, $space:ident| $is_in:expr;)*) => {$(
-        impl InSpace for $($request)::+ {
-            fn is_in(&self, $space: &Space) -> bool {
+        impl InScope for $($request)::+ {
+            fn is_in(&self, $space: &KeyScope) -> bool {
                 let $this = self;
                 $is_in
             }
@@ -146,53 +148,53 @@ macro_rules! requests {
 }
 
 requests! {
-    kvrpcpb::RawGetRequest: |r, space| space.has(&r.key);
-    kvrpcpb::RawBatchGetRequest: |r, space| space.has_all(&r.keys);
-    kvrpcpb::RawPutRequest: |r, space| space.has(&r.key);
-    kvrpcpb::RawBatchPutRequest: |r, space| space.has_all(r.pairs.iter().map(|pair| &pair.key));
-    kvrpcpb::RawDeleteRequest: |r, space| space.has(&r.key);
-    kvrpcpb::RawBatchDeleteRequest: |r, space| space.has_all(&r.keys);
-    kvrpcpb::RawDeleteRangeRequest: |r, space| space.has_range(&r.start_key, &r.end_key);
-    kvrpcpb::RawScanRequest: |r, space| space.has_scan(&r.start_key, &r.end_key, r.reverse);
-    kvrpcpb::RawBatchScanRequest: |r, space| space.has_ranges(&r.ranges, r.reverse);
-    kvrpcpb::RawGetKeyTtlRequest: |r, space| space.has(&r.key);
-    kvrpcpb::RawCasRequest: |r, space| space.has(&r.key);
-    kvrpcpb::RawChecksumRequest: |r, space| space.has_ranges(&r.ranges, false);
-    kvrpcpb::RawCoprocessorRequest: |r, space| space.has_ranges(&r.ranges, false);
-    kvrpcpb::UnsafeDestroyRangeRequest: |r, space| space.has_range(&r.start_key, &r.end_key);
-    kvrpcpb::GetRequest: |r, space| space.has(&r.key);
-    kvrpcpb::ScanRequest: |r, space| space.has_scan(&r.start_key, &r.end_key, r.reverse);
-    kvrpcpb::BatchGetRequest: |r, space| space.has_all(&r.keys);
+    kvrpcpb::RawGetRequest: |r, space| space.contains(&r.key);
+    kvrpcpb::RawBatchGetRequest: |r, space| space.contains_all(&r.keys);
+    kvrpcpb::RawPutRequest: |r, space| space.contains(&r.key);
+    kvrpcpb::RawBatchPutRequest: |r, space| space.contains_all(r.pairs.iter().map(|pair| &pair.key));
+    kvrpcpb::RawDeleteRequest: |r, space| space.contains(&r.key);
+    kvrpcpb::RawBatchDeleteRequest: |r, space| space.contains_all(&r.keys);
+    kvrpcpb::RawDeleteRangeRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
+    kvrpcpb::RawScanRequest: |r, space| space.contains_scan(&r.start_key, &r.end_key, r.reverse);
+    kvrpcpb::RawBatchScanRequest: |r, space| space.contains_ranges(&r.ranges, r.reverse);
+    kvrpcpb::RawGetKeyTtlRequest: |r, space| space.contains(&r.key);
+    kvrpcpb::RawCasRequest: |r, space| space.contains(&r.key);
+    kvrpcpb::RawChecksumRequest: |r, space| space.contains_ranges(&r.ranges, false);
+    kvrpcpb::RawCoprocessorRequest: |r, space| space.contains_ranges(&r.ranges, false);
+    kvrpcpb::UnsafeDestroyRangeRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
+    kvrpcpb::GetRequest: |r, space| space.contains(&r.key);
+    kvrpcpb::ScanRequest: |r, space| space.contains_scan(&r.start_key, &r.end_key, r.reverse);
+    kvrpcpb::BatchGetRequest: |r, space| space.contains_all(&r.keys);
     kvrpcpb::PrewriteRequest: |r, space| {
         let keys = r.mutations.iter().map(|mutation| &mutation.key);
-        space.has_all(keys.chain(&r.secondaries)) && space.has(&r.primary_lock)
+        space.contains_all(keys.chain(&r.secondaries)) && space.contains(&r.primary_lock)
     };
-    kvrpcpb::CommitRequest: |r, space| space.has_all(&r.keys);
+    kvrpcpb::CommitRequest: |r, space| space.contains_all(&r.keys);
     kvrpcpb::CleanupRequest: |r, space| space.primary(&r.key) != Primary::Outside;
-    kvrpcpb::BatchRollbackRequest: |r, space| space.has_all(&r.keys);
-    kvrpcpb::ScanLockRequest: |r, space| space.has_range(&r.start_key, &r.end_key);
-    kvrpcpb::ResolveLockRequest: |r, space| space.has_all(&r.keys);
+    kvrpcpb::BatchRollbackRequest: |r, space| space.contains_all(&r.keys);
+    kvrpcpb::ScanLockRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
+    kvrpcpb::ResolveLockRequest: |r, space| space.contains_all(&r.keys);
     // The store checks that the transaction has a lock under the prefix
     // (`store-server/kv/txn/guard.rs`).
     kvrpcpb::CheckTxnStatusRequest: |_r, _space| true;
-    kvrpcpb::TxnHeartBeatRequest: |r, space| space.has(&r.primary_lock);
-    kvrpcpb::CheckSecondaryLocksRequest: |r, space| space.has_all(&r.keys);
+    kvrpcpb::TxnHeartBeatRequest: |r, space| space.contains(&r.primary_lock);
+    kvrpcpb::CheckSecondaryLocksRequest: |r, space| space.contains_all(&r.keys);
     kvrpcpb::PessimisticLockRequest: |r, space| {
         let keys = r.mutations.iter().map(|mutation| &mutation.key);
-        space.has_all(keys) && space.has(&r.primary_lock)
+        space.contains_all(keys) && space.contains(&r.primary_lock)
     };
-    kvrpcpb::PessimisticRollbackRequest: |r, space| space.has_all(&r.keys);
+    kvrpcpb::PessimisticRollbackRequest: |r, space| space.contains_all(&r.keys);
     kvrpcpb::FlushRequest: |r, space| {
-        space.has_all(r.mutations.iter().map(|mutation| &mutation.key)) && space.has(&r.primary_key)
+        space.contains_all(r.mutations.iter().map(|mutation| &mutation.key)) && space.contains(&r.primary_key)
     };
-    kvrpcpb::BufferBatchGetRequest: |r, space| space.has_all(&r.keys);
-    kvrpcpb::DeleteRangeRequest: |r, space| space.has_range(&r.start_key, &r.end_key);
+    kvrpcpb::BufferBatchGetRequest: |r, space| space.contains_all(&r.keys);
+    kvrpcpb::DeleteRangeRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
     kvrpcpb::SplitRegionRequest: |r, space| {
-        space.has_all(&r.split_keys) && (r.split_key.is_empty() || space.has(&r.split_key))
+        space.contains_all(&r.split_keys) && (r.split_key.is_empty() || space.contains(&r.split_key))
     };
-    kvrpcpb::MvccGetByKeyRequest: |r, space| space.has(&r.key);
-    internal::RawExportRequest: |r, space| space.has_range(&r.start_key, &r.end_key);
-    internal::WrittenRequest: |r, space| space.has_range(&r.start_key, &r.end_key);
+    kvrpcpb::MvccGetByKeyRequest: |r, space| space.contains(&r.key);
+    internal::RawExportRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
+    internal::WrittenRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
     // These can return keys that the request does not name.
     kvrpcpb::MvccGetByStartTsRequest: |_r, _space| false;
     kvrpcpb::PhysicalScanLockRequest: |_r, _space| false;
@@ -200,14 +202,14 @@ requests! {
         // Only SQL databases use these other key fields, and their tables are never under a user
         // prefix.
         let has_others = !r.tasks.is_empty() || !r.versioned_ranges.is_empty() || !r.table_shard_infos.is_empty();
-        !has_others && r.ranges.iter().all(|range| space.has_range(&range.start, &range.end))
+        !has_others && r.ranges.iter().all(|range| space.contains_range(&range.start, &range.end))
     };
 }
 
 macro_rules! commands {
     ($($role:ident $method:ident $(as $wire:literal)?: $handler:ident($request:ident) -> $response:ident $(, batch $command:ident)?;)*) => {
         /// Returns whether a BatchCommands command only accesses keys in the scope.
-        pub(crate) fn command_is_in(command: &Command, space: &Space) -> bool {
+        pub(crate) fn command_is_in(command: &Command, space: &KeyScope) -> bool {
             match command {
                 $($(Command::$command(request) => request.is_in(space),)?)*
                 Command::Flush(request) => request.is_in(space),
@@ -226,13 +228,13 @@ crate::kv_methods!(commands);
 mod tests {
     use super::*;
 
-    fn space(prefix: &'static str, api: ApiMode) -> Space {
-        Space::new(prefix.into(), api)
+    fn make_scope(prefix: &'static str, api: ApiMode) -> KeyScope {
+        KeyScope::new(prefix.into(), api)
     }
 
     #[test]
-    fn a_range_is_in_a_space_if_each_of_its_keys_is() {
-        let space = space("a/", ApiMode::V1);
+    fn range_is_in_scope_only_if_all_keys_are() {
+        let scope = make_scope("a/", ApiMode::V1);
         for (low, high, is_in) in [
             ("a/", "a0", true),
             ("a/b", "a/c", true),
@@ -243,68 +245,83 @@ mod tests {
             ("", "a/b", false),
             ("a/", "b", false),
         ] {
-            assert_eq!(space.has_range(low.as_bytes(), high.as_bytes()), is_in, "[{low}, {high})");
+            assert_eq!(
+                scope.contains_range(low.as_bytes(), high.as_bytes()),
+                is_in,
+                "[{low}, {high})"
+            );
         }
-        assert!(space.has(b"a/") && space.has(b"a/b") && !space.has(b"a") && !space.has(b"b/a/"));
+        assert!(
+            scope.contains(b"a/")
+                && scope.contains(b"a/b")
+                && !scope.contains(b"a")
+                && !scope.contains(b"b/a/")
+        );
         // The prefix 0xff has no end key, but an unbounded range is still rejected.
-        let last = Space::new(Bytes::from_static(&[0xff]), ApiMode::V1);
-        assert!(last.has_range(&[0xff], &[0xff, 1]) && !last.has_range(&[0xff], &[]));
+        let last = KeyScope::new(Bytes::from_static(&[0xff]), ApiMode::V1);
+        assert!(last.contains_range(&[0xff], &[0xff, 1]) && !last.contains_range(&[0xff], &[]));
     }
 
     #[test]
-    fn keyspaces_are_not_mixed() {
-        let space = space("a/", ApiMode::V2);
-        assert!(space.has(b"x\0\0\x01a/b") && !space.has(b"a/b") && !space.has(b"x\0\0"));
-        assert!(space.has_range(b"x\0\0\x01a/", b"x\0\0\x01a0"));
-        assert!(!space.has_range(b"x\0\0\x01a/", b"x\0\0\x02a0"), "the range covers all keys after a/ in keyspace 1");
+    fn range_must_not_span_keyspaces() {
+        let scope = make_scope("a/", ApiMode::V2);
+        assert!(
+            scope.contains(b"x\0\0\x01a/b") && !scope.contains(b"a/b") && !scope.contains(b"x\0\0")
+        );
+        assert!(scope.contains_range(b"x\0\0\x01a/", b"x\0\0\x01a0"));
+        assert!(
+            !scope.contains_range(b"x\0\0\x01a/", b"x\0\0\x02a0"),
+            "the range covers all keys after a/ in keyspace 1"
+        );
     }
 
     #[test]
-    fn sql_keys_are_below_no_prefix() {
-        let space = space("a/", ApiMode::V2);
-        assert!(!space.has(b"t\x80\0\0a/b") && !space.has(b"mDB:a/b"));
-        assert!(!space.has_range(b"mDB:a/", b"mDB:a0"));
+    fn sql_keys_are_never_in_scope() {
+        let scope = make_scope("a/", ApiMode::V2);
+        assert!(!scope.contains(b"t\x80\0\0a/b") && !scope.contains(b"mDB:a/b"));
+        assert!(!scope.contains_range(b"mDB:a/", b"mDB:a0"));
     }
 
     #[test]
-    fn a_primary_alias_is_outside_the_prefix_and_names_the_locked_key() {
-        for (space, key) in [
-            (space("a/", ApiMode::V1), &b"a/1"[..]),
-            (space("a/", ApiMode::V2), b"x\0\0\x07a/1"),
-            (Space::new(Bytes::from_static(&[0xff]), ApiMode::V1), b"\xff1"),
+    fn primary_alias_is_out_of_scope_and_identifies_locked_key() {
+        for (scope, key) in [
+            (make_scope("a/", ApiMode::V1), &b"a/1"[..]),
+            (make_scope("a/", ApiMode::V2), b"x\0\0\x07a/1"),
+            (KeyScope::new(Bytes::from_static(&[0xff]), ApiMode::V1), b"\xff1"),
         ] {
-            let alias = space.primary_alias(key);
-            assert!(!space.has(&alias) && alias.starts_with(&key[..space.skipped]));
-            assert_eq!(space.primary(&alias), Primary::Of(key.to_vec().into()));
-            assert_eq!(space.primary(key), Primary::Inside);
+            let alias = scope.primary_alias(key);
+            assert!(!scope.contains(&alias) && alias.starts_with(&key[..scope.skipped]));
+            assert_eq!(scope.primary(&alias), Primary::Of(key.to_vec().into()));
+            assert_eq!(scope.primary(key), Primary::Inside);
             let longest = [key, &vec![b'k'; KEY_BYTES_MAX - key.len()]].concat();
-            assert_eq!(space.primary(&space.primary_alias(&longest)), Primary::Unnamed);
-            let foreign = [&key[..space.skipped], b"b/1"].concat();
-            assert_eq!(space.primary(&space.primary_alias(&foreign)), Primary::Outside);
-            assert_eq!(space.primary(b""), Primary::Outside);
+            assert_eq!(scope.primary(&scope.primary_alias(&longest)), Primary::Unnamed);
+            let foreign = [&key[..scope.skipped], b"b/1"].concat();
+            assert_eq!(scope.primary(&scope.primary_alias(&foreign)), Primary::Outside);
+            assert_eq!(scope.primary(b""), Primary::Outside);
         }
     }
 
     #[test]
-    fn a_region_bound_is_judged_in_the_form_that_the_cluster_stores() {
-        let space = space("customers/", ApiMode::V1);
+    fn region_boundary_is_matched_in_stored_encoding() {
+        let scope = make_scope("customers/", ApiMode::V1);
         let (plain, encoded) = (b"customers/1", key::encode(b"customers/1"));
-        let has = |mode| (space.has_stored(plain, mode), space.has_stored(&encoded, mode));
-        assert_eq!(has(Some(KeyMode::Raw)), (true, false));
-        assert_eq!(has(Some(KeyMode::Txn)), (false, true));
-        assert_eq!(has(None), (true, true));
+        let contains =
+            |mode| (scope.contains_stored(plain, mode), scope.contains_stored(&encoded, mode));
+        assert_eq!(contains(Some(KeyMode::Raw)), (true, false));
+        assert_eq!(contains(Some(KeyMode::Txn)), (false, true));
+        assert_eq!(contains(None), (true, true));
     }
 
     #[test]
-    fn scans_may_go_backwards() {
-        let space = space("a/", ApiMode::V1);
+    fn reverse_scan_bounds_are_swapped() {
+        let scope = make_scope("a/", ApiMode::V1);
         let scan = |start: &'static str, end: &'static str, reverse| kvrpcpb::RawScanRequest {
             start_key: start.into(),
             end_key: end.into(),
             reverse,
             ..Default::default()
         };
-        assert!(scan("a/", "a0", false).is_in(&space) && scan("a0", "a/", true).is_in(&space));
-        assert!(!scan("a/", "a0", true).is_in(&space) && !scan("a0", "", true).is_in(&space));
+        assert!(scan("a/", "a0", false).is_in(&scope) && scan("a0", "a/", true).is_in(&scope));
+        assert!(!scan("a/", "a0", true).is_in(&scope) && !scan("a0", "", true).is_in(&scope));
     }
 }

@@ -20,9 +20,9 @@ use types::{ApiMode, Bytes, Code, typed};
 
 use crate::methods;
 
-pub use batch::StreamRights;
-pub use key_scope::InSpace;
-pub use key_scope::{Primary, Space};
+pub use batch::StreamAuthorizer;
+pub use key_scope::InScope;
+pub use key_scope::{KeyScope, Primary};
 pub use limits::Limits;
 pub use redact::Redact;
 
@@ -56,19 +56,23 @@ impl Role {
 /// `write orders/`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-struct Right {
+struct Grant {
     role: Role,
     /// The key prefix that the grant is limited to. An empty prefix allows all keys.
     prefix: Bytes,
 }
 
-impl TryFrom<String> for Right {
+impl TryFrom<String> for Grant {
     type Error = String;
 
-    fn try_from(text: String) -> Result<Right, String> {
+    fn try_from(text: String) -> Result<Grant, String> {
         let (name, prefix) = match text.split_once(' ') {
             // An empty prefix is ambiguous: it could mean all keys, or be a typo.
-            Some((_, "")) => return Err(format!("invalid role \"{text}\": the key prefix after the space is empty")),
+            Some((_, "")) => {
+                return Err(format!(
+                    "invalid role \"{text}\": the key prefix after the space is empty"
+                ));
+            }
             Some((name, prefix)) => (name, prefix),
             None => (&*text, ""),
         };
@@ -78,7 +82,7 @@ impl TryFrom<String> for Right {
         })?;
         let prefix = Bytes::from(typed::bytes::key(prefix)?);
         if prefix.is_empty() || role <= Role::Write {
-            Ok(Right { role, prefix })
+            Ok(Grant { role, prefix })
         } else {
             Err(format!("role {name} applies to all keys and cannot have a key prefix"))
         }
@@ -87,18 +91,18 @@ impl TryFrom<String> for Right {
 
 /// Checks certificate common names against the roles file.
 #[derive(Debug)]
-pub struct Rights {
-    names: Watched<BTreeMap<String, Right>>,
+pub struct Authorizer {
+    names: Watched<BTreeMap<String, Grant>>,
     api: std::sync::Mutex<ApiMode>,
 }
 
-impl Rights {
+impl Authorizer {
     /// Loads the roles from `file` for a cluster with API mode `api`.
     ///
     /// # Errors
     ///
     /// Returns `InvalidSetting` if the file cannot be read or parsed.
-    pub(crate) fn open(file: &Path, api: ApiMode) -> Result<Rights, StartError> {
+    pub(crate) fn open(file: &Path, api: ApiMode) -> Result<Authorizer, StartError> {
         let path = file.to_owned();
         let load = move || {
             let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
@@ -106,11 +110,12 @@ impl Rights {
             toml::from_str(&text).map_err(|error| failed(&error.message()))
         };
         let names = Watched::open(vec![file.to_owned()], load)
-            .map_err(|why| StartError::new(Code::InvalidSetting, why))?;
-        Ok(Rights { names, api: api.into() })
+            .map_err(|reason| StartError::new(Code::InvalidSetting, reason))?;
+        Ok(Authorizer { names, api: api.into() })
     }
 
-    /// Sets the cluster's API mode, which a node without `storage.api` learns only after it has started.
+    /// Sets the cluster's API mode, which a node without `storage.api` learns only after it has
+    /// started.
     pub fn set_api(&self, api: ApiMode) {
         *self.api.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = api;
     }
@@ -120,15 +125,15 @@ impl Rights {
     }
 
     /// Returns the key scope that `name` is limited to, or `None` if it has no key prefix.
-    pub(crate) fn space(&self, name: &str) -> Option<Space> {
+    pub(crate) fn key_scope(&self, name: &str) -> Option<KeyScope> {
         let prefix = self.names.current().get(name)?.prefix.clone();
-        (!prefix.is_empty()).then(|| Space::new(prefix, self.api()))
+        (!prefix.is_empty()).then(|| KeyScope::new(prefix, self.api()))
     }
 
     /// Returns whether `name` has `role` or a higher one.
     pub(crate) fn has_role(&self, name: Option<&str>, role: Role) -> bool {
         let names = self.names.current();
-        name.and_then(|name| names.get(name)).is_some_and(|right| role <= right.role)
+        name.and_then(|name| names.get(name)).is_some_and(|grant| role <= grant.role)
     }
 
     /// Checks that `name` has `role` or a higher one.
@@ -139,14 +144,17 @@ impl Rights {
     pub(crate) fn check(&self, name: Option<&str>, role: Role) -> Result<(), String> {
         let code = Code::RoleMissing;
         let Some(name) = name else {
-            return Err(format!("permission denied: the client certificate has no common name, so it has no role [{code}]"));
+            return Err(format!(
+                "permission denied: the client certificate has no common name, so it has no role \
+                 [{code}]"
+            ));
         };
         match self.names.current().get(name) {
-            Some(right) if role <= right.role => Ok(()),
-            right => Err(format!(
+            Some(grant) if role <= grant.role => Ok(()),
+            grant => Err(format!(
                 "permission denied: role {} is required, but {name} has {} [{code}]",
                 role.name(),
-                right.map_or("none", |right| right.role.name())
+                grant.map_or("none", |grant| grant.role.name())
             )),
         }
     }
@@ -154,12 +162,12 @@ impl Rights {
 
 /// Returns the role that a request requires. The path is first looked up as a gRPC method. An
 /// unknown gRPC method requires `peer`, and any other request is classified by its HTTP method.
-pub(crate) fn needed_by_request(method: &Method, path: &str, is_grpc: bool) -> Role {
+pub(crate) fn required_by_request(method: &Method, path: &str, is_grpc: bool) -> Role {
     let named = path.strip_prefix('/').and_then(|path| path.split_once('/'));
-    match named.and_then(|(service, method)| methods::needed(service, method)) {
+    match named.and_then(|(service, method)| methods::required_role(service, method)) {
         Some(role) => role,
         None if is_grpc => Role::Peer,
-        None => methods::needed(methods::HTTP, method.as_str()).unwrap_or(Role::Admin),
+        None => methods::required_role(methods::HTTP, method.as_str()).unwrap_or(Role::Admin),
     }
 }
 
@@ -168,11 +176,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_has_the_rights_of_its_role_and_of_those_below() {
+    fn role_includes_lower_roles() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("roles.toml");
         std::fs::write(&file, "\"app\" = \"write\"\n\"ops@home\" = \"admin\"\n").unwrap();
-        let roles = Rights::open(&file, ApiMode::V1).unwrap();
+        let roles = Authorizer::open(&file, ApiMode::V1).unwrap();
         let may = |name| Role::ALL.map(|role| roles.check(Some(name), role).is_ok());
         assert_eq!(may("app"), [true, true, false, false]);
         assert_eq!(may("ops@home"), [true, true, true, false]);
@@ -183,26 +191,26 @@ mod tests {
         );
         assert!(roles.check(None, Role::Read).is_err());
 
-        for (wrong, why) in [
+        for (wrong, reason) in [
             ("cook", "unknown role \"cook\": expected read, write, admin or peer"),
             ("read ", "invalid role \"read \": the key prefix after the space is empty"),
             ("admin a/", "role admin applies to all keys and cannot have a key prefix"),
         ] {
             std::fs::write(&file, format!("app = \"{wrong}\"\n")).unwrap();
-            let error = Rights::open(&file, ApiMode::V1).unwrap_err();
+            let error = Authorizer::open(&file, ApiMode::V1).unwrap_err();
             assert_eq!(error.code(), Code::InvalidSetting);
-            assert!(error.to_string().contains(why), "{error}");
+            assert!(error.to_string().contains(reason), "{error}");
         }
     }
 
     #[test]
-    fn http_is_for_readers_to_look_and_for_admins_to_change() {
-        let needs = |method, path| needed_by_request(&method, path, false);
+    fn http_reads_require_read_and_changes_require_admin() {
+        let needs = |method, path| required_by_request(&method, path, false);
         assert_eq!(needs(Method::GET, "/metrics"), Role::Read);
         assert_eq!(needs(Method::POST, "/compact"), Role::Admin);
         assert_eq!(needs(Method::DELETE, "/pd/api/v1/store/1"), Role::Admin);
         assert_eq!(needs(Method::PUT, "/metrics"), Role::Admin);
         assert_eq!(needs(Method::POST, "/tikvpb.Tikv/KvGet"), Role::Read);
-        assert_eq!(needed_by_request(&Method::POST, "/of.a/LaterRelease", true), Role::Peer);
+        assert_eq!(required_by_request(&Method::POST, "/of.a/LaterRelease", true), Role::Peer);
     }
 }

@@ -1,46 +1,47 @@
 //! Removes keys outside a caller's prefix from responses.
 //!
-//! A lock on one of the caller's keys names its primary and, with async commit, its secondaries. A deadlock error names the keys
-//! that other transactions wait for. Every response type implements [`Redact`] explicitly, so a new one cannot be forgotten.
+//! A lock on one of the caller's keys names its primary and, with async commit, its secondaries. A
+//! deadlock error names the keys that other transactions wait for. Every response type implements
+//! [`Redact`] explicitly, so a new one cannot be forgotten.
 
 use proto::{coprocessor, kvrpcpb};
 use types::Bytes;
 
-use super::Space;
+use super::KeyScope;
 
 /// A response, or part of one, that may contain keys which the request did not name.
 pub trait Redact {
     /// Removes the keys outside `scope`.
-    fn redact(&mut self, space: &Space);
+    fn redact(&mut self, scope: &KeyScope);
 }
 
 impl<T: Redact> Redact for Option<T> {
-    fn redact(&mut self, space: &Space) {
+    fn redact(&mut self, scope: &KeyScope) {
         if let Some(part) = self {
-            part.redact(space);
+            part.redact(scope);
         }
     }
 }
 
 impl<T: Redact> Redact for Vec<T> {
-    fn redact(&mut self, space: &Space) {
-        self.iter_mut().for_each(|part| part.redact(space));
+    fn redact(&mut self, scope: &KeyScope) {
+        self.iter_mut().for_each(|part| part.redact(scope));
     }
 }
 
 impl<T: Redact> Redact for Box<T> {
-    fn redact(&mut self, space: &Space) {
-        (**self).redact(space);
+    fn redact(&mut self, scope: &KeyScope) {
+        (**self).redact(scope);
     }
 }
 
 impl Redact for kvrpcpb::LockInfo {
-    fn redact(&mut self, space: &Space) {
+    fn redact(&mut self, scope: &KeyScope) {
         // A status response echoes the key from its request, which may already be an alias.
-        if !space.has(&self.primary_lock) && self.primary_lock != self.key {
-            self.primary_lock = space.primary_alias(&self.key);
+        if !scope.contains(&self.primary_lock) && self.primary_lock != self.key {
+            self.primary_lock = scope.primary_alias(&self.key);
         }
-        if !space.has_all(&self.secondaries) {
+        if !scope.contains_all(&self.secondaries) {
             // A client would infer the wrong transaction status from a partial list of secondaries.
             (self.use_async_commit, self.secondaries) = (false, Vec::new());
         }
@@ -48,20 +49,20 @@ impl Redact for kvrpcpb::LockInfo {
 }
 
 impl Redact for kvrpcpb::MvccLock {
-    fn redact(&mut self, space: &Space) {
-        if !space.has(&self.primary) {
+    fn redact(&mut self, scope: &KeyScope) {
+        if !scope.contains(&self.primary) {
             self.primary = Bytes::new();
         }
-        self.secondaries.retain(|key| space.has(key));
+        self.secondaries.retain(|key| scope.contains(key));
     }
 }
 
 impl Redact for kvrpcpb::Deadlock {
-    fn redact(&mut self, space: &Space) {
-        if !space.has(&self.deadlock_key) {
+    fn redact(&mut self, scope: &KeyScope) {
+        if !scope.contains(&self.deadlock_key) {
             (self.deadlock_key, self.deadlock_key_hash) = (Bytes::new(), 0);
         }
-        for wait in self.wait_chain.iter_mut().filter(|wait| !space.has(&wait.key)) {
+        for wait in self.wait_chain.iter_mut().filter(|wait| !scope.contains(&wait.key)) {
             (wait.key, wait.key_hash, wait.resource_group_tag) = (Bytes::new(), 0, Bytes::new());
         }
     }
@@ -71,7 +72,7 @@ impl Redact for kvrpcpb::Deadlock {
 macro_rules! redact_fields {
     ($($($message:ident)::+ { $($field:ident),* })*) => {$(
         impl Redact for $($message)::+ {
-            fn redact(&mut self, _space: &Space) {
+            fn redact(&mut self, _space: &KeyScope) {
                 $(self.$field.redact(_space);)*
             }
         }

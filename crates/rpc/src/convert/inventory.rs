@@ -2,7 +2,7 @@
 //! chunks of replicas.
 
 use proto::internal;
-use types::{ApiMode, ClusterId, Holds, Inventory, LogPoint, PeerId, Replica, StoreId};
+use types::{ApiMode, ClusterId, Inventory, LogPoint, PeerId, Replica, ReplicaContents, StoreId};
 
 use crate::convert;
 
@@ -45,9 +45,9 @@ pub fn from_head(head: &internal::InventoryHead) -> Option<Inventory> {
 fn replica_to_proto(replica: &Replica) -> internal::Replica {
     let point = |LogPoint { term, index }| Some(internal::LogPoint { term, index });
     let holds = match replica.holds {
-        Holds::Data => internal::Holds::Data,
-        Holds::Part => internal::Holds::Part,
-        Holds::Nothing => internal::Holds::Nothing,
+        ReplicaContents::Data => internal::Holds::Data,
+        ReplicaContents::Part => internal::Holds::Part,
+        ReplicaContents::Nothing => internal::Holds::Nothing,
     };
     internal::Replica {
         region: Some(convert::region_to_proto(&replica.region)),
@@ -67,9 +67,9 @@ pub fn replica(replica: internal::Replica) -> Replica {
     };
     Replica {
         holds: match internal::Holds::try_from(replica.holds) {
-            Ok(internal::Holds::Data) => Holds::Data,
-            Ok(internal::Holds::Nothing) => Holds::Nothing,
-            Ok(internal::Holds::Part) | Err(_) => Holds::Part,
+            Ok(internal::Holds::Data) => ReplicaContents::Data,
+            Ok(internal::Holds::Nothing) => ReplicaContents::Nothing,
+            Ok(internal::Holds::Part) | Err(_) => ReplicaContents::Part,
         },
         region: replica.region.map(convert::region).unwrap_or_default(),
         peer: PeerId(replica.peer_id),
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_inventory_is_the_same_after_the_wire() {
+    fn inventory_round_trips() {
         let replica_of = |id: u64, holds| Replica {
             region: Region {
                 id: RegionId(id),
@@ -100,7 +100,7 @@ mod tests {
             applied: LogPoint { term: 5, index: 6 },
             last: LogPoint { term: 7, index: 8 },
         };
-        let kinds = [Holds::Data, Holds::Part, Holds::Nothing];
+        let kinds = [ReplicaContents::Data, ReplicaContents::Part, ReplicaContents::Nothing];
         let sent = Inventory {
             cluster_id: ClusterId(1),
             store_id: StoreId(4),

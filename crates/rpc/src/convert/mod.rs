@@ -6,11 +6,11 @@ pub mod inventory;
 pub mod raft_message;
 
 use proto::{eraftpb, internal, kvrpcpb, metapb, pdpb};
-use scheduler::{Instruction, Order, PeerChange, PeerChangeKind, Store, StoreState};
+use scheduler::{DispatchedStep, Instruction, PeerChange, PeerChangeKind, Store, StoreState};
 use storage::KvPair;
 use types::{
     ApiVersion, ClusterId, Code, FeatureLevel, Incarnation, KeyRange, PeerId, RegionId,
-    RequestContext, Seen, Standing, StoreId, TimeStamp,
+    RegistrationState, RequestContext, Seen, StoreId, TimeStamp,
 };
 
 pub use client::wire::{
@@ -69,23 +69,28 @@ pub fn seen(request: &internal::ReportSeenRequest) -> Seen {
 }
 
 /// Decodes a store's registration state.
-pub fn standing(standing: internal::Standing) -> Standing {
-    let one = |one: internal::Incarnation| Incarnation { counter: one.counter, number: one.number };
-    Standing {
+pub fn registration_state(standing: internal::Standing) -> RegistrationState {
+    let incarnation = |incarnation: internal::Incarnation| Incarnation {
+        counter: incarnation.counter,
+        number: incarnation.number,
+    };
+    RegistrationState {
         level: FeatureLevel::from_wire(standing.feature_level),
-        confirmed: standing.confirmed.map(one),
-        proposed: standing.proposed.into_iter().map(one).collect(),
+        confirmed: standing.confirmed.map(incarnation),
+        proposed: standing.proposed.into_iter().map(incarnation).collect(),
     }
 }
 
 /// Encodes a store's registration state.
-pub fn standing_to_proto(standing: &Standing) -> internal::Standing {
-    let one =
-        |one: &Incarnation| internal::Incarnation { counter: one.counter, number: one.number };
+pub fn registration_state_to_proto(standing: &RegistrationState) -> internal::Standing {
+    let incarnation = |incarnation: &Incarnation| internal::Incarnation {
+        counter: incarnation.counter,
+        number: incarnation.number,
+    };
     internal::Standing {
         feature_level: standing.level.0,
-        confirmed: standing.confirmed.as_ref().map(one),
-        proposed: standing.proposed.iter().map(one).collect(),
+        confirmed: standing.confirmed.as_ref().map(incarnation),
+        proposed: standing.proposed.iter().map(incarnation).collect(),
     }
 }
 
@@ -100,7 +105,7 @@ pub fn pair_to_proto(pair: KvPair) -> kvrpcpb::KvPair {
 }
 
 /// Encodes an operator step as a region heartbeat response. The caller must fill in the header.
-pub fn order_to_proto(order: Order) -> pdpb::RegionHeartbeatResponse {
+pub fn operator_step_to_proto(order: DispatchedStep) -> pdpb::RegionHeartbeatResponse {
     let mut out = pdpb::RegionHeartbeatResponse {
         region_id: order.region.0,
         region_epoch: Some(epoch_to_proto(order.epoch)),
@@ -130,26 +135,26 @@ pub fn order_to_proto(order: Order) -> pdpb::RegionHeartbeatResponse {
 
 /// Decodes an operator step from a region heartbeat response. Returns `None` if the response has no
 /// step, or one that this version does not support.
-pub fn order(answer: pdpb::RegionHeartbeatResponse) -> Option<Order> {
-    let instruction = if let Some(change) = &answer.change_peer {
+pub fn operator_step(response: pdpb::RegionHeartbeatResponse) -> Option<DispatchedStep> {
+    let instruction = if let Some(change) = &response.change_peer {
         Instruction::ChangePeer(peer_change(change)?)
-    } else if let Some(several) = &answer.change_peer_v2 {
-        let changes = several.changes.iter().map(peer_change).collect::<Option<_>>()?;
+    } else if let Some(change_v2) = &response.change_peer_v2 {
+        let changes = change_v2.changes.iter().map(peer_change).collect::<Option<_>>()?;
         Instruction::ChangePeers(changes)
-    } else if let Some(transfer) = &answer.transfer_leader {
+    } else if let Some(transfer) = &response.transfer_leader {
         Instruction::TransferLeader { to: peer(transfer.peer.as_ref()?) }
     } else {
-        let split = answer.split_region?;
+        let split = response.split_region?;
         let keys = match split.policy() {
             pdpb::CheckPolicy::Usekey => split.keys,
             pdpb::CheckPolicy::Scan | pdpb::CheckPolicy::Approximate => Vec::new(),
         };
         Instruction::Split { keys }
     };
-    Some(Order {
-        region: RegionId(answer.region_id),
-        epoch: answer.region_epoch.as_ref().map(epoch).unwrap_or_default(),
-        leader: answer.target_peer.as_ref().map(peer)?,
+    Some(DispatchedStep {
+        region: RegionId(response.region_id),
+        epoch: response.region_epoch.as_ref().map(epoch).unwrap_or_default(),
+        leader: response.target_peer.as_ref().map(peer)?,
         instruction,
     })
 }
@@ -204,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_order_is_the_same_after_the_wire() {
+    fn operator_steps_round_trip() {
         let peer = |id, role| Peer { id: PeerId(id), store_id: StoreId(id + 100), role };
         let change = |kind, role| PeerChange { kind, peer: peer(3, role) };
         let changes = [
@@ -221,30 +226,30 @@ mod tests {
             Instruction::Split { keys: Vec::new() },
         ];
         for instruction in single.chain(others) {
-            let sent = Order {
+            let sent = DispatchedStep {
                 region: RegionId(1),
                 epoch: RegionEpoch { conf_ver: 5, version: 6 },
                 leader: peer(2, PeerRole::Voter),
                 instruction,
             };
-            assert_eq!(order(order_to_proto(sent.clone())), Some(sent));
+            assert_eq!(operator_step(operator_step_to_proto(sent.clone())), Some(sent));
         }
     }
 
     #[test]
-    fn what_is_no_order_is_none() {
+    fn empty_or_unsupported_step_decodes_to_none() {
         let empty = pdpb::RegionHeartbeatResponse::default();
-        assert_eq!(order(empty.clone()), None);
+        assert_eq!(operator_step(empty.clone()), None);
         let merge = pdpb::RegionHeartbeatResponse {
             merge: Some(pdpb::Merge::default()),
             target_peer: Some(metapb::Peer::default()),
             ..empty.clone()
         };
-        assert_eq!(order(merge), None);
-        let for_nobody = pdpb::RegionHeartbeatResponse {
+        assert_eq!(operator_step(merge), None);
+        let no_target_peer = pdpb::RegionHeartbeatResponse {
             change_peer_v2: Some(pdpb::ChangePeerV2::default()),
             ..empty
         };
-        assert_eq!(order(for_nobody), None);
+        assert_eq!(operator_step(no_target_peer), None);
     }
 }

@@ -19,7 +19,7 @@ const REPEAT_URGENT: Duration = Duration::from_secs(3600);
 /// Reloads changed certificates and logs warnings until the future is dropped. Returns immediately
 /// if TLS is disabled.
 pub async fn monitor(security: Security) {
-    let (clock, mut logged) = (RealClock::new(), Logged::default());
+    let (clock, mut logged) = (RealClock::new(), RecentWarnings::default());
     while let Some(report) = security.report() {
         for (urgency, warning) in logged.due(&report, clock.wall()) {
             match urgency {
@@ -40,9 +40,9 @@ enum Subject {
 
 /// The recently logged warnings, each with the earliest time at which it may be repeated.
 #[derive(Debug, Default)]
-struct Logged(BTreeMap<Subject, Duration>);
+struct RecentWarnings(BTreeMap<Subject, Duration>);
 
-impl Logged {
+impl RecentWarnings {
     /// Returns the warnings that are due at `now`, and marks them as logged.
     fn due(&mut self, report: &Report, now: Duration) -> Vec<(Urgency, String)> {
         self.0.retain(|_, repeat_at| now < *repeat_at);
@@ -80,7 +80,8 @@ impl Collector for CertificateMetrics {
         gauges(
             &mut encoder,
             "tinykv_certificate_expiry_timestamp_seconds",
-            "Expiry time of each TLS certificate used by this node, in seconds since the Unix epoch",
+            "Expiry time of each TLS certificate used by this node, in seconds since the Unix \
+             epoch",
             expiries,
         )
     }
@@ -93,11 +94,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warnings_repeat_daily_and_in_the_last_week_hourly() {
+    fn warnings_repeat_daily_then_hourly_in_last_week() {
         let hour = |hour: u64| Duration::from_secs(hour * 3600);
         let mut report = Report::default();
         report.certificates.push(Certificate::new(Kind::Node, "n", hour(40 * 24)));
-        let mut logged = Logged::default();
+        let mut logged = RecentWarnings::default();
         let mut count = |days: std::ops::Range<u64>| -> usize {
             let hours = days.start * 24 + 1..=days.end * 24;
             hours.flat_map(|now| [now, now]).map(|now| logged.due(&report, hour(now)).len()).sum()

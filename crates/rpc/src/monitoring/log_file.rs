@@ -57,9 +57,9 @@ impl LogFile {
     /// Renames the file to a timestamped backup, starts a new file and deletes excess backups.
     fn rotate(&mut self) -> io::Result<()> {
         // The file may have been moved externally, in which case there is nothing to rename.
-        match fs::rename(&self.path, self.backup_now()) {
+        match fs::rename(&self.path, self.backup_path()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => self.begin_again()?,
+            _ => self.reopen_file()?,
         }
         let mut backups = self.backups()?;
         backups.sort_unstable();
@@ -68,7 +68,7 @@ impl LogFile {
         backups.iter().take(extra).try_for_each(fs::remove_file)
     }
 
-    fn begin_again(&mut self) -> io::Result<()> {
+    fn reopen_file(&mut self) -> io::Result<()> {
         let file = append_to(&self.path)?;
         self.bytes = file.metadata()?.len();
         self.file = file;
@@ -77,15 +77,15 @@ impl LogFile {
 
     /// Returns the backup path for the current time. As in PD and TiKV, `tinykv.log` becomes
     /// `tinykv-2026-12-21T10-02-03.123.log`.
-    fn backup_now(&self) -> PathBuf {
+    fn backup_path(&self) -> PathBuf {
         let time = humantime::format_rfc3339_millis(UNIX_EPOCH + RealClock::new().wall());
         let time = time.to_string().replace(':', "-").replace('Z', "");
-        let (stem, extension) = self.name();
+        let (stem, extension) = self.stem_and_extension();
         self.path.with_file_name(format!("{stem}-{time}{extension}"))
     }
 
     /// Splits the file name into its stem and its extension, including the dot.
-    fn name(&self) -> (String, String) {
+    fn stem_and_extension(&self) -> (String, String) {
         let text = |part: Option<&std::ffi::OsStr>| {
             part.unwrap_or_default().to_string_lossy().into_owned()
         };
@@ -98,7 +98,7 @@ impl LogFile {
 
     /// Lists the rotated files. Sorting them by name orders them by time.
     fn backups(&self) -> io::Result<Vec<PathBuf>> {
-        let (stem, extension) = self.name();
+        let (stem, extension) = self.stem_and_extension();
         let is_time = |text: &str| {
             let shape = text.chars().map(|c| if c.is_ascii_digit() { '0' } else { c });
             shape.eq("0000-00-00T00-00-00.000".chars())
@@ -108,16 +108,16 @@ impl LogFile {
             let time = name.strip_prefix(&stem).and_then(|rest| rest.strip_prefix('-'));
             time.and_then(|rest| rest.strip_suffix(&extension)).is_some_and(is_time)
         };
-        let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let entries = fs::read_dir(folder.unwrap_or(Path::new(".")))?;
+        let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let entries = fs::read_dir(dir.unwrap_or(Path::new(".")))?;
         let paths = entries.filter_map(Result::ok).map(|entry| entry.path());
         Ok(paths.filter(is_backup).collect())
     }
 }
 
 fn append_to(path: &Path) -> io::Result<fs::File> {
-    if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-        fs::create_dir_all(folder)?;
+    if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+        fs::create_dir_all(dir)?;
     }
     fs::OpenOptions::new().create(true).append(true).open(path)
 }
@@ -126,7 +126,7 @@ fn append_to(path: &Path) -> io::Result<fs::File> {
 impl Write for LogFile {
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
         if self.reopen.0.swap(false, Ordering::Relaxed) {
-            let _ = self.begin_again();
+            let _ = self.reopen_file();
         }
         let is_full = self.max_bytes > 0
             && self.bytes > 0
@@ -154,12 +154,12 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_is_kept_under_another_name_and_old_ones_go() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("logs/tinykv.log");
+    fn rotates_full_file_and_deletes_old_backups() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("logs/tinykv.log");
         let mut log = LogFile::open(&path, 10, 2).unwrap();
-        let others = folder.path().join("logs/tinykv-scheduler.log");
-        fs::write(&others, "x").unwrap();
+        let unrelated = dir.path().join("logs/tinykv-scheduler.log");
+        fs::write(&unrelated, "x").unwrap();
         for (nth, time) in ["2020-01-01T00-00-00.000", "2020-01-02T00-00-00.000"].iter().enumerate()
         {
             let old = path.with_file_name(format!("tinykv-{time}.log"));
@@ -174,13 +174,13 @@ mod tests {
         backups.sort();
         let kept: Vec<String> = backups.iter().map(|path| read(path)).collect();
         assert_eq!(kept, ["1", "12345\n123\n"]);
-        assert_eq!(read(&others), "x", "unrelated log files must not be deleted");
+        assert_eq!(read(&unrelated), "x", "unrelated log files must not be deleted");
     }
 
     #[test]
-    fn a_file_that_was_moved_away_is_begun_anew_when_somebody_says_so() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, moved) = (folder.path().join("log"), folder.path().join("log.1"));
+    fn reopens_renamed_file_on_request() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, moved) = (dir.path().join("log"), dir.path().join("log.1"));
         let mut log = LogFile::open(&path, 0, 0).unwrap();
         log.write_all(b"a").unwrap();
         fs::rename(&path, &moved).unwrap();

@@ -38,7 +38,7 @@ pub use super::log_file::Reopen;
 
 /// The workspace crates, which log at the configured level. Dependencies only log at `warn` and
 /// above, since their lower levels are not useful to operators.
-const OURS: [&str; 15] = [
+const WORKSPACE_CRATES: [&str; 15] = [
     "bench",
     "chaos",
     "client",
@@ -132,7 +132,7 @@ where
     let level = filter(settings.level);
     let targets = Targets::new()
         .with_default(level.min(LevelFilter::WARN))
-        .with_targets(OURS.iter().map(|target| (*target, level)));
+        .with_targets(WORKSPACE_CRATES.iter().map(|target| (*target, level)));
     let layer = tracing_subscriber::fmt::layer().with_writer(output).with_ansi(color);
     let layer = match settings.format {
         LogFormat::Text => layer.boxed(),
@@ -241,7 +241,7 @@ mod tests {
         }
     }
 
-    fn written(format: LogFormat, level: LogLevel, emit: impl FnOnce()) -> String {
+    fn capture_logs(format: LogFormat, level: LogLevel, emit: impl FnOnce()) -> String {
         let sink = Sink::default();
         let settings = LogSettings { format, level, ..Config::default().log };
         let maker = {
@@ -254,16 +254,16 @@ mod tests {
     }
 
     #[test]
-    fn text_has_level_message_and_fields() {
-        let text = written(LogFormat::Text, LogLevel::Info, || {
+    fn text_format_has_level_message_and_fields() {
+        let text = capture_logs(LogFormat::Text, LogLevel::Info, || {
             tracing::info!(target: "server", store_id = 1, "store is up");
         });
         assert!(text.contains("INFO server: store is up store_id=1"), "{text}");
     }
 
     #[test]
-    fn json_is_one_object_a_line() {
-        let text = written(LogFormat::Json, LogLevel::Info, || {
+    fn json_format_writes_one_object_per_line() {
+        let text = capture_logs(LogFormat::Json, LogLevel::Info, || {
             tracing::warn!(target: "server", code = "TK1010", "low \"limit\"");
             tracing::info!(target: "server", "second");
         });
@@ -277,8 +277,8 @@ mod tests {
     }
 
     #[test]
-    fn tikv_format_quotes_what_its_parsers_would_trip_over() {
-        let text = written(LogFormat::Tikv, LogLevel::Info, || {
+    fn tikv_format_quotes_special_characters() {
+        let text = capture_logs(LogFormat::Tikv, LogLevel::Info, || {
             tracing::error!(target: "server", region_id = 7, key = "a b", plain = "x", "disk [sda] failed");
         });
         let (time, rest) = text.split_once("] ").unwrap();
@@ -295,40 +295,40 @@ mod tests {
     }
 
     #[test]
-    fn levels_filter_ours_as_set_and_others_from_warn_on() {
+    fn dependencies_log_only_warnings_and_above() {
         let emit = || {
             tracing::debug!(target: "storage::raw", "ours debug");
             tracing::info!(target: "h2", "theirs info");
             tracing::warn!(target: "h2", "theirs warn");
             tracing::error!(target: "server", "ours error");
         };
-        let debug = written(LogFormat::Text, LogLevel::Debug, emit);
+        let debug = capture_logs(LogFormat::Text, LogLevel::Debug, emit);
         assert!(
             debug.contains("ours debug")
                 && debug.contains("theirs warn")
                 && !debug.contains("theirs info")
         );
-        let error = written(LogFormat::Text, LogLevel::Error, emit);
+        let error = capture_logs(LogFormat::Text, LogLevel::Error, emit);
         assert!(
             error.contains("ours error")
                 && !error.contains("theirs warn")
                 && !error.contains("ours debug")
         );
-        assert_eq!(written(LogFormat::Text, LogLevel::Off, emit), "");
+        assert_eq!(capture_logs(LogFormat::Text, LogLevel::Off, emit), "");
     }
 
     #[test]
-    fn a_log_file_is_created_with_its_folder_and_appended_to() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("logs/tinykv.log");
-        let to =
+    fn log_file_is_created_and_appended_to() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("logs/tinykv.log");
+        let settings_for =
             |path: &std::path::Path| LogSettings { file: path.to_owned(), ..Config::default().log };
         for _ in 0..2 {
-            let (mut output, guard) = queue(open(&to(&path)).unwrap());
+            let (mut output, guard) = queue(open(&settings_for(&path)).unwrap());
             output.write_all(b"line\n").unwrap();
             drop(guard);
         }
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "line\nline\n");
-        assert!(matches!(open(&to(folder.path())), Err(LogError::Open { .. })));
+        assert!(matches!(open(&settings_for(dir.path())), Err(LogError::Open { .. })));
     }
 }

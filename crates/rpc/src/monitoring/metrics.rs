@@ -26,18 +26,18 @@ impl fmt::Debug for Metrics {
 
 impl Metrics {
     /// Creates a registry with the process metrics and the given collectors.
-    pub fn new(parts: Vec<Box<dyn Collector>>) -> Metrics {
+    pub fn new(collectors: Vec<Box<dyn Collector>>) -> Metrics {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(ProcessMetrics { started: RealClock::new().wall() }));
-        for part in parts {
-            registry.register_collector(part);
+        for collector in collectors {
+            registry.register_collector(collector);
         }
         Metrics(registry)
     }
 
     /// Adds another collector.
-    pub fn with(mut self, part: impl Collector) -> Metrics {
-        self.0.register_collector(Box::new(part));
+    pub fn with(mut self, collector: impl Collector) -> Metrics {
+        self.0.register_collector(Box::new(collector));
         self
     }
 
@@ -120,8 +120,8 @@ pub fn histograms<'a, const N: usize>(
             })
             .collect();
         let count: u64 = histogram.buckets.iter().sum();
-        let shown: u64 = buckets.iter().map(|(_, count)| count).sum();
-        buckets.push((f64::INFINITY, count - shown));
+        let bounded: u64 = buckets.iter().map(|(_, count)| count).sum();
+        buckets.push((f64::INFINITY, count - bounded));
         let labels: Vec<(String, String)> =
             labels.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         family.encode_family(&labels)?.encode_histogram::<[(String, String); 0]>(
@@ -155,10 +155,28 @@ impl Collector for ProcessMetrics {
         )?;
         cpu_metric.encode(descriptor)?;
         let resident = usage.resident_bytes as f64;
-        gauge(e, "process_resident_memory_bytes", "Resident memory size of the process, in bytes", None, resident)?;
+        gauge(
+            e,
+            "process_resident_memory_bytes",
+            "Resident memory size of the process, in bytes",
+            None,
+            resident,
+        )?;
         let started = self.started.as_secs_f64();
-        gauge(e, "process_start_time_seconds", "Start time of the process, in seconds since the Unix epoch", None, started)?;
-        gauge(e, "process_open_fds", "Number of file descriptors that the process has open, including sockets", None, usage.open_files as f64)
+        gauge(
+            e,
+            "process_start_time_seconds",
+            "Start time of the process, in seconds since the Unix epoch",
+            None,
+            started,
+        )?;
+        gauge(
+            e,
+            "process_open_fds",
+            "Number of file descriptors that the process has open, including sockets",
+            None,
+            usage.open_files as f64,
+        )
     }
 }
 

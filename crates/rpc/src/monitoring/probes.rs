@@ -62,20 +62,24 @@ async fn ready(State(probes): State<Probes>, Query(verbosity): Query<Verbosity>)
     let running = *probes.phase.borrow() == Phase::Running;
     let stopped = probes.stopped.borrow().clone();
     let mut lines = Vec::new();
-    lines.push(if running { "+ server is accepting requests".to_owned() } else { "- server is stopping".to_owned() });
+    lines.push(if running {
+        "+ server is accepting requests".to_owned()
+    } else {
+        "- server is stopping".to_owned()
+    });
     lines.push(match &stopped {
         None => "+ storage is writable".to_owned(),
         Some(cause) => format!("- storage has stopped: {} [{}]", cause.message, cause.code),
     });
-    let (status, word) = if running && stopped.is_none() {
+    let (status, summary) = if running && stopped.is_none() {
         (StatusCode::OK, "ok\n")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
     };
     if verbosity.verbose.is_some() || status != StatusCode::OK {
-        (status, format!("{}\n{word}", lines.join("\n"))).into_response()
+        (status, format!("{}\n{summary}", lines.join("\n"))).into_response()
     } else {
-        (status, word).into_response()
+        (status, summary).into_response()
     }
 }
 

@@ -37,19 +37,19 @@ use types::{ApiMode, Code, limits::HANDSHAKE_TIMEOUT};
 
 use super::{listen::Phase, mux::is_grpc};
 use crate::{
-    admission::large_requests::Aside,
-    auth::{InSpace, Rights, Role, Space, needed_by_request},
+    admission::large_requests::LargeRequestPool,
+    auth::{Authorizer, InScope, KeyScope, Role, required_by_request},
 };
 
 /// The header that identifies the original sender of a forwarded request.
 const SENDER: HeaderName = HeaderName::from_static("tinykv-sender");
 
 /// The `SENDER` value for a plaintext client, and the prefix before a TLS client's common name.
-const PLAIN: &str = "plain";
-const BY_TLS: &[u8] = b"tls:";
+const PLAINTEXT: &str = "plain";
+const TLS_PREFIX: &[u8] = b"tls:";
 
 /// The minimum interval between log records about rejected clients.
-const RECORD_EVERY: Duration = Duration::from_secs(1);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The TLS configuration and authorization rules of a process. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -57,7 +57,7 @@ pub struct Access {
     /// The TLS configuration.
     pub security: Security,
     /// The role-based authorizer. If `None`, every accepted client has full access.
-    pub rights: Option<Arc<Rights>>,
+    pub authorizer: Option<Arc<Authorizer>>,
 }
 
 impl Access {
@@ -67,26 +67,26 @@ impl Access {
     ///
     /// Returns an error if the certificates or the roles file cannot be loaded.
     pub fn open(settings: &SecuritySettings, api: ApiMode) -> Result<Access, StartError> {
-        let rights = if settings.roles_path.as_os_str().is_empty() {
+        let authorizer = if settings.roles_path.as_os_str().is_empty() {
             None
         } else {
-            Some(Arc::new(Rights::open(&settings.roles_path, api)?))
+            Some(Arc::new(Authorizer::open(&settings.roles_path, api)?))
         };
-        let peers = rights.clone().map(|rights| -> PeerCheck {
+        let peers = authorizer.clone().map(|authorizer| -> PeerCheck {
             Box::new(move |name| {
-                let checked = rights.check(name, Role::Peer);
+                let checked = authorizer.check(name, Role::Peer);
                 // Strip the error code, since the TLS error adds its own.
-                checked.map_err(|why| why.replace(&format!(" [{}]", Code::RoleMissing), ""))
+                checked.map_err(|reason| reason.replace(&format!(" [{}]", Code::RoleMissing), ""))
             })
         });
         let security = settings.open_with(|files| Security::open_node(files, peers))?;
-        if security.has_tls() && rights.is_none() {
+        if security.has_tls() && authorizer.is_none() {
             tracing::warn!(
-                "roles are not enforced, so every certificate of the CA has full access: set security.roles-path to the \
-                 roles.toml that `tinykv cert issue` writes"
+                "roles are not enforced, so every certificate of the CA has full access: set \
+                 security.roles-path to the roles.toml that `tinykv cert issue` writes"
             );
         }
-        Ok(Access { security, rights })
+        Ok(Access { security, authorizer })
     }
 }
 
@@ -97,14 +97,18 @@ pub struct Acceptor {
     /// The current phase of the process.
     pub phase: watch::Receiver<Phase>,
     /// The thread pool for connections that carry large requests.
-    pub aside: Aside,
-    refused: Arc<Refused>,
+    pub large_request_pool: LargeRequestPool,
+    rejections: Arc<RejectionLog>,
 }
 
 impl Acceptor {
     /// Creates an acceptor.
-    pub fn new(access: Access, phase: watch::Receiver<Phase>, aside: Aside) -> Acceptor {
-        Acceptor { access, phase, aside, refused: Arc::default() }
+    pub fn new(
+        access: Access,
+        phase: watch::Receiver<Phase>,
+        large_request_pool: LargeRequestPool,
+    ) -> Acceptor {
+        Acceptor { access, phase, large_request_pool, rejections: Arc::default() }
     }
 
     /// Detects TLS or plaintext and authenticates the client. Returns `None` if the client was
@@ -113,56 +117,62 @@ impl Acceptor {
         &self,
         stream: TcpStream,
         from: SocketAddr,
-    ) -> Option<(Stream, Arrival)> {
-        let Access { security, rights } = &self.access;
+    ) -> Option<(Stream, ConnectionKind)> {
+        let Access { security, authorizer } = &self.access;
         let stream = match timeout(HANDSHAKE_TIMEOUT, security.accept(stream)).await {
             Ok(Ok(stream)) => stream,
             // Do not log a client that simply disconnects, as TCP health probes do.
             Ok(Err(error)) if error.get_ref().is_none() => return None,
             Ok(Err(error)) => {
-                self.refused.record(from, None, &error);
+                self.rejections.record(from, None, &error);
                 return None;
             }
             Err(_) => {
-                self.refused.record(from, None, &io::Error::from(io::ErrorKind::TimedOut));
+                self.rejections.record(from, None, &io::Error::from(io::ErrorKind::TimedOut));
                 return None;
             }
         };
-        let arrival = match (stream.is_tls(), security.takes_plain()) {
+        let kind = match (stream.is_tls(), security.allows_plaintext()) {
             (true, _) => {
-                let (name, rights) = (stream.peer_name(), rights.clone());
-                let (refused, security) = (Arc::clone(&self.refused), security.clone());
-                Arrival::Tls(Caller(Arc::new(Known { name, from, rights, refused, security })))
+                let (name, authorizer) = (stream.peer_name(), authorizer.clone());
+                let (rejections, security) = (Arc::clone(&self.rejections), security.clone());
+                ConnectionKind::Tls(Caller(Arc::new(CallerInfo {
+                    name,
+                    from,
+                    authorizer,
+                    rejections,
+                    security,
+                })))
             }
-            (false, true) => Arrival::Plain,
-            (false, false) => Arrival::Unwanted,
+            (false, true) => ConnectionKind::Plaintext,
+            (false, false) => ConnectionKind::RejectedPlaintext,
         };
-        Some((stream, arrival))
+        Some((stream, kind))
     }
 }
 
 /// How a client connected.
 #[derive(Clone, Debug)]
-pub(crate) enum Arrival {
+pub(crate) enum ConnectionKind {
     /// A plaintext connection to a node that accepts plaintext.
-    Plain,
+    Plaintext,
     /// A TLS connection from an authenticated caller.
     Tls(Caller),
     /// A plaintext connection to a node that requires TLS.
-    Unwanted,
+    RejectedPlaintext,
 }
 
 /// The authenticated sender of a request. It is stored in the extensions of every request from a
 /// TLS client.
 #[derive(Clone, Debug)]
-pub struct Caller(Arc<Known>);
+pub struct Caller(Arc<CallerInfo>);
 
 #[derive(Debug)]
-struct Known {
+struct CallerInfo {
     name: Option<String>,
     from: SocketAddr,
-    rights: Option<Arc<Rights>>,
-    refused: Arc<Refused>,
+    authorizer: Option<Arc<Authorizer>>,
+    rejections: Arc<RejectionLog>,
     /// This node's TLS configuration.
     security: Security,
 }
@@ -170,10 +180,10 @@ struct Known {
 impl Caller {
     /// Returns an anonymous caller with full access, for tests.
     #[cfg(feature = "testing")]
-    pub fn anybody() -> Caller {
+    pub fn anonymous() -> Caller {
         let from = SocketAddr::from(([127, 0, 0, 1], 1));
-        let (refused, security) = (Arc::default(), Security::default());
-        Caller(Arc::new(Known { name: None, from, rights: None, refused, security }))
+        let (rejections, security) = (Arc::default(), Security::default());
+        Caller(Arc::new(CallerInfo { name: None, from, authorizer: None, rejections, security }))
     }
 
     /// Returns the original sender of a request that this caller forwarded, or `None` if that
@@ -183,18 +193,18 @@ impl Caller {
     ///
     /// Returns `PERMISSION_DENIED` if this caller lacks the `peer` role. Returns `UNAUTHENTICATED`
     /// if the sender used plaintext and this node requires TLS.
-    fn sender(&self, said: &HeaderValue) -> Result<Option<Caller>, Status> {
+    fn forwarded_sender(&self, header: &HeaderValue) -> Result<Option<Caller>, Status> {
         self.check(Role::Peer)?;
-        let Known { from, rights, refused, security, .. } = &*self.0;
-        let Some(name) = said.as_bytes().strip_prefix(BY_TLS) else {
-            return if security.takes_plain() { Ok(None) } else { Err(plain_text()) };
+        let CallerInfo { from, authorizer, rejections, security, .. } = &*self.0;
+        let Some(name) = header.as_bytes().strip_prefix(TLS_PREFIX) else {
+            return if security.allows_plaintext() { Ok(None) } else { Err(plaintext_status()) };
         };
         let name = std::str::from_utf8(name).ok().filter(|name| !name.is_empty());
-        Ok(Some(Caller(Arc::new(Known {
+        Ok(Some(Caller(Arc::new(CallerInfo {
             name: name.map(str::to_owned),
             from: *from,
-            rights: rights.clone(),
-            refused: Arc::clone(refused),
+            authorizer: authorizer.clone(),
+            rejections: Arc::clone(rejections),
             security: security.clone(),
         }))))
     }
@@ -206,7 +216,7 @@ impl Caller {
 
     /// Returns whether roles are enforced for this caller.
     pub fn has_limits(&self) -> bool {
-        self.0.rights.is_some()
+        self.0.authorizer.is_some()
     }
 
     /// Checks that the caller has `role`. Always succeeds if no roles file is configured.
@@ -215,8 +225,8 @@ impl Caller {
     ///
     /// Returns `PERMISSION_DENIED` with a message that names the missing role.
     pub fn check(&self, role: Role) -> Result<(), Status> {
-        let Some(rights) = &self.0.rights else { return Ok(()) };
-        rights.check(self.0.name.as_deref(), role).map_err(|why| self.refuse(why))
+        let Some(authorizer) = &self.0.authorizer else { return Ok(()) };
+        authorizer.check(self.0.name.as_deref(), role).map_err(|reason| self.reject(reason))
     }
 
     /// Returns the common name of the caller's certificate.
@@ -227,25 +237,28 @@ impl Caller {
     /// Returns whether the caller has `role`. Unlike [`check`](Caller::check), this does not log a
     /// rejection.
     pub fn has_role(&self, role: Role) -> bool {
-        self.0.rights.as_ref().is_none_or(|rights| rights.has_role(self.name(), role))
+        self.0.authorizer.as_ref().is_none_or(|authorizer| authorizer.has_role(self.name(), role))
     }
 
     /// Returns the key scope that the caller is limited to, or `None` if it may access all keys.
-    pub fn space(&self) -> Option<Space> {
-        self.0.rights.as_ref()?.space(self.0.name.as_deref()?)
+    pub fn scope(&self) -> Option<KeyScope> {
+        self.0.authorizer.as_ref()?.key_scope(self.0.name.as_deref()?)
     }
 
     /// Logs and returns the error for a request that accesses keys outside `scope`.
-    pub fn refuse_keys(&self, space: &Space) -> Status {
+    pub fn reject_out_of_scope(&self, scope: &KeyScope) -> Status {
         let name = self.0.name.as_deref().unwrap_or_default();
-        self.refuse(format!("permission denied: {name} may only access {space} [{}]", Code::RoleMissing))
+        self.reject(format!(
+            "permission denied: {name} may only access {scope} [{}]",
+            Code::RoleMissing
+        ))
     }
 
     /// Logs the rejection and returns `PERMISSION_DENIED`.
-    pub fn refuse(&self, why: String) -> Status {
-        let Known { name, from, refused, .. } = &*self.0;
-        refused.record(*from, name.as_deref(), &why);
-        Status::permission_denied(why)
+    pub fn reject(&self, reason: String) -> Status {
+        let CallerInfo { name, from, rejections, .. } = &*self.0;
+        rejections.record(*from, name.as_deref(), &reason);
+        Status::permission_denied(reason)
     }
 }
 
@@ -255,23 +268,27 @@ impl Caller {
 /// # Errors
 ///
 /// Returns `PERMISSION_DENIED` if the request accesses keys outside the scope.
-pub fn space_of<Q: InSpace>(request: &tonic::Request<Q>) -> Result<Option<Space>, Status> {
+pub fn check_scope<Q: InScope>(request: &tonic::Request<Q>) -> Result<Option<KeyScope>, Status> {
     let caller = request.extensions().get::<Caller>();
-    let Some((caller, space)) = caller.and_then(|caller| Some((caller, caller.space()?))) else {
+    let Some((caller, scope)) = caller.and_then(|caller| Some((caller, caller.scope()?))) else {
         return Ok(None);
     };
-    if request.get_ref().is_in(&space) { Ok(Some(space)) } else { Err(caller.refuse_keys(&space)) }
+    if request.get_ref().is_in(&scope) {
+        Ok(Some(scope))
+    } else {
+        Err(caller.reject_out_of_scope(&scope))
+    }
 }
 
 /// Sets the `SENDER` header on a request that is about to be forwarded. Without it, the receiving
 /// node would authorize the request with this node's role.
-pub(crate) fn name_sender<B>(request: &mut Request<B>) {
+pub(crate) fn set_sender_header<B>(request: &mut Request<B>) {
     let sender = match request.extensions().get::<Caller>() {
-        None => HeaderValue::from_static(PLAIN),
-        Some(Caller(known)) => {
-            let name = known.name.as_deref().unwrap_or_default();
+        None => HeaderValue::from_static(PLAINTEXT),
+        Some(Caller(info)) => {
+            let name = info.name.as_deref().unwrap_or_default();
             // A name that is not a valid header value is sent as an empty name, which has no role.
-            HeaderValue::from_bytes(&[BY_TLS, name.as_bytes()].concat())
+            HeaderValue::from_bytes(&[TLS_PREFIX, name.as_bytes()].concat())
                 .unwrap_or(HeaderValue::from_static("tls:"))
         }
     };
@@ -280,12 +297,12 @@ pub(crate) fn name_sender<B>(request: &mut Request<B>) {
 
 /// Wraps a service to authorize the requests of one connection.
 #[derive(Clone, Debug)]
-pub(crate) struct Admitted<S> {
+pub(crate) struct AuthorizingService<S> {
     pub service: S,
-    pub(crate) arrival: Arrival,
+    pub(crate) kind: ConnectionKind,
 }
 
-impl<S> Service<Request<Incoming>> for Admitted<S>
+impl<S> Service<Request<Incoming>> for AuthorizingService<S>
 where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>,
 {
@@ -298,28 +315,28 @@ where
     }
 
     fn call(&mut self, mut request: Request<Incoming>) -> Self::Future {
-        let refusal = match &self.arrival {
-            Arrival::Plain => None,
-            Arrival::Tls(caller) => match check(caller, &mut request) {
+        let rejection = match &self.kind {
+            ConnectionKind::Plaintext => None,
+            ConnectionKind::Tls(caller) => match authorize(caller, &mut request) {
                 Ok(()) => None,
                 Err(status) if is_grpc(&request) => Some(status.into_http()),
-                Err(status) => Some(sentence(StatusCode::FORBIDDEN, status.message())),
+                Err(status) => Some(text_response(StatusCode::FORBIDDEN, status.message())),
             },
-            Arrival::Unwanted => Some(no_plain_text(&request)),
+            ConnectionKind::RejectedPlaintext => Some(reject_plaintext(&request)),
         };
-        match refusal {
+        match rejection {
             None => Either::Left(self.service.call(request)),
-            Some(refusal) => Either::Right(ready(Ok(refusal))),
+            Some(rejection) => Either::Right(ready(Ok(rejection))),
         }
     }
 }
 
 /// Authorizes a request that arrived over TLS, and stores its original sender in the request
 /// extensions.
-fn check<B>(caller: &Caller, request: &mut Request<B>) -> Result<(), Status> {
+fn authorize<B>(caller: &Caller, request: &mut Request<B>) -> Result<(), Status> {
     let sender = match request.headers_mut().remove(SENDER) {
         None => Some(caller.clone()),
-        Some(said) => caller.sender(&said)?,
+        Some(header) => caller.forwarded_sender(&header)?,
     };
     if let Some(sender) = sender {
         check_role(&sender, request)?;
@@ -333,56 +350,56 @@ fn check_role<B>(caller: &Caller, request: &Request<B>) -> Result<(), Status> {
         return Ok(());
     }
     let path = request.uri().path();
-    caller.check(needed_by_request(request.method(), path, is_grpc(request)))?;
-    match caller.space() {
+    caller.check(required_by_request(request.method(), path, is_grpc(request)))?;
+    match caller.scope() {
         // Key scopes are only enforced for TiKV's protocol, so a scoped caller may not use the
         // TinyKV services.
-        Some(space) if path.starts_with("/tinykvpb.") => Err(caller.refuse_keys(&space)),
+        Some(scope) if path.starts_with("/tinykvpb.") => Err(caller.reject_out_of_scope(&scope)),
         _ => Ok(()),
     }
 }
 
 /// Returns the gRPC error for a plaintext request to a node that requires TLS.
-fn plain_text() -> Status {
+fn plaintext_status() -> Status {
     let code = Code::TlsMismatch;
     Status::unauthenticated(format!("requires TLS, but the request was sent in plaintext [{code}]"))
 }
 
-fn no_plain_text<B>(request: &Request<B>) -> Response<Body> {
+fn reject_plaintext<B>(request: &Request<B>) -> Response<Body> {
     if is_grpc(request) {
-        return plain_text().into_http();
+        return plaintext_status().into_http();
     }
-    let why = format!("this port requires TLS: use https:// [{}]", Code::TlsMismatch);
-    sentence(StatusCode::BAD_REQUEST, &why)
+    let reason = format!("this port requires TLS: use https:// [{}]", Code::TlsMismatch);
+    text_response(StatusCode::BAD_REQUEST, &reason)
 }
 
-fn sentence(status: StatusCode, text: &str) -> Response<Body> {
-    let mut answer = Response::new(Body::new(format!("{text}\n")));
-    *answer.status_mut() = status;
-    answer
+fn text_response(status: StatusCode, text: &str) -> Response<Body> {
+    let mut response = Response::new(Body::new(format!("{text}\n")));
+    *response.status_mut() = status;
+    response
 }
 
 /// Logs rejected clients. The log is rate-limited so that a client cannot fill the disk.
 #[derive(Debug, Default)]
-struct Refused(Mutex<Records>);
+struct RejectionLog(Mutex<RejectionLogState>);
 
 #[derive(Debug, Default)]
-struct Records {
+struct RejectionLogState {
     next: Option<Instant>,
     left_out: u64,
 }
 
-impl Refused {
-    fn record(&self, from: SocketAddr, name: Option<&str>, why: &dyn fmt::Display) {
-        let mut records = self.0.lock().expect("rejection log mutex should not be poisoned");
+impl RejectionLog {
+    fn record(&self, from: SocketAddr, name: Option<&str>, reason: &dyn fmt::Display) {
+        let mut state = self.0.lock().expect("rejection log mutex should not be poisoned");
         let now = Instant::now();
-        if records.next.is_some_and(|next| now < next) {
-            records.left_out += 1;
+        if state.next.is_some_and(|next| now < next) {
+            state.left_out += 1;
             return;
         }
-        records.next = Some(now + RECORD_EVERY);
-        let left_out = std::mem::take(&mut records.left_out);
-        drop(records);
-        tracing::warn!(%from, name = name.unwrap_or_default(), left_out, "client rejected: {why}");
+        state.next = Some(now + REJECTION_LOG_INTERVAL);
+        let left_out = std::mem::take(&mut state.left_out);
+        drop(state);
+        tracing::warn!(%from, name = name.unwrap_or_default(), left_out, "client rejected: {reason}");
     }
 }

@@ -70,7 +70,7 @@ impl<C: Future> Future for WithHandlers<C> {
             // Poll the handlers first, so that the connection writes all their responses at once
             // before it reads more requests. The handlers' wakeups of store threads are batched
             // too.
-            runtime::bell::together(|| {
+            runtime::notify::batch(|| {
                 while let Poll::Ready(Some(())) = this.running.poll_next_unpin(cx) {}
             });
             if let Poll::Ready(ended) = this.connection.as_mut().poll(cx) {
@@ -99,8 +99,8 @@ mod tests {
         executor: Handlers,
         starts: Vec<Handler>,
         ended: Arc<Mutex<usize>>,
-        turns: Vec<usize>,
-        ends_at_turn: usize,
+        polls: Vec<usize>,
+        ends_at_poll: usize,
     }
 
     impl Future for FakeConnection {
@@ -108,29 +108,29 @@ mod tests {
 
         fn poll(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Vec<usize>> {
             let ended = *self.ended.lock().unwrap();
-            self.turns.push(ended);
+            self.polls.push(ended);
             for handler in std::mem::take(&mut self.starts) {
                 self.executor.execute(handler);
             }
-            if self.turns.len() < self.ends_at_turn {
+            if self.polls.len() < self.ends_at_poll {
                 return Poll::Pending;
             }
-            Poll::Ready(std::mem::take(&mut self.turns))
+            Poll::Ready(std::mem::take(&mut self.polls))
         }
     }
 
     fn connection(
         handlers: Vec<Handler>,
         ended: &Arc<Mutex<usize>>,
-        ends_at_turn: usize,
+        ends_at_poll: usize,
     ) -> WithHandlers<FakeConnection> {
         let executor = Handlers::default();
         let connection = FakeConnection {
             executor: executor.clone(),
             starts: handlers,
             ended: ended.clone(),
-            turns: Vec::new(),
-            ends_at_turn,
+            polls: Vec::new(),
+            ends_at_poll,
         };
         WithHandlers::new(Box::pin(connection), executor)
     }
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_are_ready_together_cost_the_connection_one_turn() {
+    fn ready_responses_share_one_connection_poll() {
         let ended = Arc::new(Mutex::new(0));
         let (gates, handlers): (Vec<_>, Vec<_>) = (0..16)
             .map(|_| {
@@ -158,14 +158,14 @@ mod tests {
         let mut connection = connection(handlers, &ended, 3);
         assert!(poll(&mut connection).is_pending());
         gates.into_iter().for_each(|gate| gate.send(()).unwrap());
-        let Poll::Ready(turns) = poll(&mut connection) else {
+        let Poll::Ready(polls) = poll(&mut connection) else {
             panic!("the connection should finish on its third poll")
         };
-        assert_eq!(turns, [0, 0, 16]);
+        assert_eq!(polls, [0, 0, 16]);
     }
 
     #[test]
-    fn a_panic_ends_one_request_and_no_other() {
+    fn handler_panic_does_not_affect_other_requests() {
         let ended = Arc::new(Mutex::new(0));
         let counted = ended.clone();
         let handlers: Vec<Handler> = vec![
@@ -173,9 +173,9 @@ mod tests {
             Box::pin(async move { *counted.lock().unwrap() += 1 }),
         ];
         let mut connection = connection(handlers, &ended, 2);
-        let Poll::Ready(turns) = poll(&mut connection) else {
+        let Poll::Ready(polls) = poll(&mut connection) else {
             panic!("the connection should finish on its second poll")
         };
-        assert_eq!(turns, [0, 1]);
+        assert_eq!(polls, [0, 1]);
     }
 }

@@ -26,15 +26,15 @@ use tower::Service;
 use types::limits;
 
 use super::{
-    acceptor::{Acceptor, Admitted, Arrival},
+    acceptor::{Acceptor, AuthorizingService, ConnectionKind},
     handlers::{Handlers, WithHandlers},
 };
-use crate::admission::memory_quota::{Connection, Watched};
+use crate::admission::memory_quota::{Connection, ProgressStream};
 
 /// How long a rejected plaintext connection stays open, which is long enough to deliver the error.
 /// It must be closed eventually: a node that supports both modes may have fallen back to plaintext
 /// after a failed handshake, and would otherwise never retry TLS.
-const UNWANTED_LASTS: Duration = Duration::from_secs(1);
+const REJECTED_PLAINTEXT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The HTTP versions that a port accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +104,7 @@ pub enum Phase {
 
 /// Serves connections from `listener`. Returns when the phase reaches [`Phase::Stopped`], or when
 /// all connections have closed while draining.
-pub async fn serve<S>(listener: TcpListener, protocol: Protocol, service: S, entrance: Acceptor)
+pub async fn serve<S>(listener: TcpListener, protocol: Protocol, service: S, acceptor: Acceptor)
 where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>
         + Clone
@@ -112,7 +112,7 @@ where
         + 'static,
     S::Future: Send + 'static,
 {
-    let mut phase = entrance.phase.clone();
+    let mut phase = acceptor.phase.clone();
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -120,10 +120,10 @@ where
                 Ok((stream, from)) => {
                     // Disable Nagle's algorithm, which would delay small responses.
                     let _ = stream.set_nodelay(true);
-                    let (service, entrance) = (service.clone(), entrance.clone());
-                    let aside = entrance.aside.clone();
-                    let connection = connection(stream, from, protocol, service, entrance);
-                    connections.spawn(async move { aside.serve(connection).await });
+                    let (service, acceptor) = (service.clone(), acceptor.clone());
+                    let pool = acceptor.large_request_pool.clone();
+                    let connection = connection(stream, from, protocol, service, acceptor);
+                    connections.spawn(async move { pool.serve(connection).await });
                 }
                 // This usually means that file descriptors have run out. Back off instead of
                 // spinning.
@@ -150,7 +150,7 @@ async fn connection<S>(
     from: SocketAddr,
     protocol: Protocol,
     service: S,
-    entrance: Acceptor,
+    acceptor: Acceptor,
 ) where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible>
         + Clone
@@ -158,14 +158,14 @@ async fn connection<S>(
         + 'static,
     S::Future: Send + 'static,
 {
-    let mut phase = entrance.phase.clone();
+    let mut phase = acceptor.phase.clone();
     let admitted = tokio::select! {
-        admitted = entrance.admit(stream, from) => admitted,
+        admitted = acceptor.admit(stream, from) => admitted,
         () = until(&mut phase, Phase::Draining) => None,
     };
     let Some((stream, arrival)) = admitted else { return };
-    let is_unwanted = matches!(arrival, Arrival::Unwanted);
-    let service = Admitted { service, arrival };
+    let is_rejected = matches!(arrival, ConnectionKind::RejectedPlaintext);
+    let service = AuthorizingService { service, kind: arrival };
     let handlers = Handlers::default();
     let mut builder = auto::Builder::new(handlers.clone());
     if protocol == Protocol::Http2 {
@@ -181,21 +181,21 @@ async fn connection<S>(
         .max_pending_accept_reset_streams(limits::GRPC_RESETS_WAITING_MAX)
         .keep_alive_interval(Some(Duration::from_secs(20)))
         .keep_alive_timeout(Duration::from_secs(20));
-    let answers = Connection::new();
-    let stream = TokioIo::new(Watched { stream, connection: Arc::clone(&answers) });
+    let accounting = Connection::new();
+    let stream = TokioIo::new(ProgressStream { stream, connection: Arc::clone(&accounting) });
     let connection = builder.serve_connection(stream, TowerToHyperService::new(service));
     let mut connection = WithHandlers::new(Box::pin(connection), handlers);
-    let over = async {
-        if is_unwanted {
-            drop(timeout(UNWANTED_LASTS, until(&mut phase, Phase::Draining)).await)
+    let shutdown = async {
+        if is_rejected {
+            drop(timeout(REJECTED_PLAINTEXT_TIMEOUT, until(&mut phase, Phase::Draining)).await)
         } else {
             until(&mut phase, Phase::Draining).await
         }
     };
-    let served = answers.serve(async move {
+    let served = accounting.serve(async move {
         tokio::select! {
             served = &mut connection => served,
-            () = over => {
+            () = shutdown => {
                 connection.connection().graceful_shutdown();
                 connection.await
             }
@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_name_with_several_addresses_has_one_listener() {
+    async fn binds_first_available_address_unless_in_use() {
         let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
         // 192.0.2.1 is reserved for documentation, so it is never a local address.
         let listener = bind_first(vec![addr("192.0.2.1:0"), addr("127.0.0.1:0")]).unwrap();

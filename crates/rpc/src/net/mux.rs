@@ -13,7 +13,7 @@ use hyper::body::Incoming;
 use tonic::{Status, body::Body, transport::Channel};
 use tower::{Service, ServiceExt};
 
-use super::acceptor::name_sender;
+use super::acceptor::set_sender_header;
 
 /// The response future of a mux.
 pub type ResponseFuture = Either<
@@ -44,7 +44,7 @@ pub fn serve_http(
     mut router: axum::Router,
     request: Request<Incoming>,
 ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-    async move { router.call(request).await.map(|answer| answer.map(Body::new)) }.boxed()
+    async move { router.call(request).await.map(|response| response.map(Body::new)) }.boxed()
 }
 
 /// Returns the service name from a gRPC request path of the form `/package.Service/Method`.
@@ -67,7 +67,8 @@ pub fn is_grpc<B>(request: &Request<B>) -> bool {
 
 /// Returns the `UNIMPLEMENTED` response for a service that is not served on this port.
 pub fn unimplemented_service<B>(request: &Request<B>) -> Response<Body> {
-    Status::unimplemented(format!("{} is not served on this port", request.uri().path())).into_http()
+    Status::unimplemented(format!("{} is not served on this port", request.uri().path()))
+        .into_http()
 }
 
 /// Replaces the service name in the request path. This is needed for service aliases, because the
@@ -88,16 +89,16 @@ pub fn rename_service<B>(request: &mut Request<B>, service: &str) {
 /// # Errors
 ///
 /// Returns the root cause if the target node cannot be reached.
-pub async fn pass_on(
+pub async fn forward(
     mut channel: Channel,
     mut request: Request<Incoming>,
 ) -> Result<Response<Body>, String> {
-    name_sender(&mut request);
-    let answered = match channel.ready().await {
+    set_sender_header(&mut request);
+    let result = match channel.ready().await {
         Ok(channel) => channel.call(request.map(Body::new)).await,
         Err(error) => Err(error),
     };
-    answered.map_err(|error| client::dial::innermost(&error))
+    result.map_err(|error| client::dial::innermost(&error))
 }
 
 #[cfg(test)]
@@ -105,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn services_are_found_by_path() {
+    fn service_of_parses_request_path() {
         let request = |path: &str| Request::builder().uri(path).body(()).unwrap();
         assert_eq!(service_of(&request("/tikvpb.Tikv/RawGet")), "tikvpb.Tikv");
         assert_eq!(service_of(&request("http://host:1/tikvpb.Tikv/RawGet")), "tikvpb.Tikv");
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_service_keeps_its_method() {
+    fn rename_service_keeps_method() {
         for uri in ["/schedulerpb.Scheduler/Tso", "http://127.0.0.1:2379/schedulerpb.Scheduler/Tso"]
         {
             let mut request = Request::builder().uri(uri).body(()).unwrap();

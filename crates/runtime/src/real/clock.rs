@@ -12,7 +12,7 @@ use crate::Clock;
 /// The system clock. Its monotonic time is measured from the clock's creation.
 #[derive(Debug)]
 pub struct RealClock {
-    start: boot::Moment,
+    start: boot::BootInstant,
 }
 
 impl RealClock {
@@ -51,16 +51,16 @@ mod boot {
     use rustix::time::{ClockId, clock_gettime};
 
     /// The time since boot.
-    pub(super) type Moment = Duration;
+    pub(super) type BootInstant = Duration;
 
-    pub(super) fn now() -> Moment {
+    pub(super) fn now() -> BootInstant {
         let time = clock_gettime(ClockId::Boottime);
         let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
         let nanos = u32::try_from(time.tv_nsec).unwrap_or_default();
         Duration::new(seconds, nanos)
     }
 
-    pub(super) fn since(start: &Moment) -> Duration {
+    pub(super) fn since(start: &BootInstant) -> Duration {
         now().saturating_sub(*start)
     }
 }
@@ -69,9 +69,9 @@ mod boot {
 mod boot {
     use std::time::{Duration, Instant};
 
-    pub(super) type Moment = Instant;
+    pub(super) type BootInstant = Instant;
 
-    pub(super) fn now() -> Moment {
+    pub(super) fn now() -> BootInstant {
         #[expect(
             clippy::disallowed_methods,
             reason = "this is the only permitted source of monotonic time"
@@ -79,7 +79,7 @@ mod boot {
         Instant::now()
     }
 
-    pub(super) fn since(start: &Moment) -> Duration {
+    pub(super) fn since(start: &BootInstant) -> Duration {
         start.elapsed()
     }
 }
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn monotonic_readings_never_go_back() {
+    fn monotonic_time_never_decreases() {
         let clock = RealClock::new();
         let mut last = Duration::ZERO;
         for _ in 0..10_000 {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_date_is_later_than_this_code() {
+    fn wall_clock_is_plausible() {
         assert!(RealClock::new().wall_ms() > 1_750_000_000_000, "the system clock is not set");
     }
 }

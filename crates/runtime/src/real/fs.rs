@@ -47,7 +47,7 @@ impl Fs for RealFs {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        let mut paths = fs::read_dir(or_here(dir))?
+        let mut paths = fs::read_dir(or_current_dir(dir))?
             .map(|entry| Ok(dir.join(entry?.file_name())))
             .collect::<io::Result<Vec<PathBuf>>>()?;
         paths.sort();
@@ -63,7 +63,7 @@ impl Fs for RealFs {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        fs::File::open(or_here(dir))?.sync_all()
+        fs::File::open(or_current_dir(dir))?.sync_all()
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
@@ -154,14 +154,14 @@ impl File for RealFile {
 /// Returns the capacity and the available bytes of the file system that holds `path`, or zeros if
 /// they are unknown. If `path` does not exist yet, its nearest existing ancestor is used.
 pub fn disk_space(path: &Path) -> (u64, u64) {
-    let disk = path.ancestors().find_map(|path| rustix::fs::statvfs(or_here(path)).ok());
+    let disk = path.ancestors().find_map(|path| rustix::fs::statvfs(or_current_dir(path)).ok());
     disk.map_or((0, 0), |disk| (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
 }
 
 /// Starts writeback of a file's dirty pages, after waiting for any writeback already in progress.
 /// This shortens later fsyncs of this and other files on the disk. It does not provide durability,
 /// because it flushes neither the file's metadata nor the disk's write cache.
-pub fn write_out(file: &fs::File) -> io::Result<()> {
+pub fn start_writeback(file: &fs::File) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     {
         let how = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
@@ -186,7 +186,7 @@ fn open_or_create(path: &Path) -> io::Result<fs::File> {
 
 /// Maps the empty path to `.`. The parent of `file.txt` is `""`, which the kernel does not accept
 /// as the current directory.
-fn or_here(dir: &Path) -> &Path {
+fn or_current_dir(dir: &Path) -> &Path {
     if dir.as_os_str().is_empty() { Path::new(".") } else { dir }
 }
 

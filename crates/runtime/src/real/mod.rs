@@ -7,4 +7,4 @@ mod clock;
 mod fs;
 
 pub use clock::RealClock;
-pub use fs::{RealFs, disk_space, write_out};
+pub use fs::{RealFs, disk_space, start_writeback};

@@ -11,11 +11,11 @@ use crate::Clock;
 /// moves forward.
 #[derive(Debug)]
 pub struct SimClock {
-    hands: Mutex<Hands>,
+    readings: Mutex<Readings>,
 }
 
 #[derive(Debug)]
-struct Hands {
+struct Readings {
     monotonic: Duration,
     wall: Duration,
 }
@@ -24,33 +24,33 @@ impl SimClock {
     /// Creates a clock with a monotonic time of zero and the wall-clock time `wall`, measured from
     /// the Unix epoch.
     pub fn new(wall: Duration) -> SimClock {
-        SimClock { hands: Mutex::new(Hands { monotonic: Duration::ZERO, wall }) }
+        SimClock { readings: Mutex::new(Readings { monotonic: Duration::ZERO, wall }) }
     }
 
     /// Advances both the monotonic and the wall-clock time by `time`.
     pub fn advance(&self, time: Duration) {
-        let mut hands = self.hands();
-        hands.monotonic += time;
-        hands.wall += time;
+        let mut readings = self.readings();
+        readings.monotonic += time;
+        readings.wall += time;
     }
 
     /// Sets the wall-clock time, forwards or backwards, without changing the monotonic time.
     pub fn set_wall(&self, wall: Duration) {
-        self.hands().wall = wall;
+        self.readings().wall = wall;
     }
 
-    fn hands(&self) -> MutexGuard<'_, Hands> {
-        self.hands.lock().unwrap_or_else(PoisonError::into_inner)
+    fn readings(&self) -> MutexGuard<'_, Readings> {
+        self.readings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Clock for SimClock {
     fn monotonic(&self) -> Duration {
-        self.hands().monotonic
+        self.readings().monotonic
     }
 
     fn wall(&self) -> Duration {
-        self.hands().wall
+        self.readings().wall
     }
 }
 
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_date_jumps_alone() {
+    fn wall_clock_jump_leaves_monotonic_time_unchanged() {
         let clock = SimClock::new(Duration::from_secs(1000));
         clock.advance(Duration::from_secs(5));
         clock.set_wall(Duration::from_secs(10));

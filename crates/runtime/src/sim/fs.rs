@@ -21,7 +21,7 @@ use std::{
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
 };
 
-use super::image::{Fate, Image};
+use super::image::{CrashMode, Image};
 use crate::{File, Fs, Rng, fs::FileLock};
 
 /// An in-memory file system that can simulate crashes. Clones share the same disk.
@@ -99,12 +99,12 @@ impl SimFs {
     pub fn crash(&self, rng: &mut Rng) -> SimFs {
         let state = self.state();
         let mut names = state.synced_names.clone();
-        let fate = Fate::draw(rng);
+        let fate = CrashMode::random(rng);
         for change in &state.name_changes {
             let kept = match fate {
-                Fate::AllOld => false,
-                Fate::AllNew => true,
-                Fate::Mixed => rng.chance(0.5),
+                CrashMode::AllOld => false,
+                CrashMode::AllNew => true,
+                CrashMode::Mixed => rng.chance(0.5),
             };
             if kept {
                 change.apply(&mut names);
@@ -268,7 +268,7 @@ impl State {
         self.name_changes.push(change);
     }
 
-    fn room(&self) -> u64 {
+    fn free_space(&self) -> u64 {
         let Some(capacity) = self.capacity else { return u64::MAX };
         let used: u64 = self
             .names
@@ -460,9 +460,9 @@ impl File for SimFile {
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.state();
         let power = state.operate()?;
-        let room = state.room();
+        let free_space = state.free_space();
         let mut image = lock(&self.image);
-        let fits = (image.len() as u64).saturating_add(room).saturating_sub(offset);
+        let fits = (image.len() as u64).saturating_add(free_space).saturating_sub(offset);
         let written = bytes.len().min(usize::try_from(fits).unwrap_or(usize::MAX));
         image.write(&bytes[..written], offset)?;
         power.check()?;
@@ -472,9 +472,9 @@ impl File for SimFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.disk.state();
         let power = state.operate()?;
-        let room = state.room();
+        let free_space = state.free_space();
         let mut image = lock(&self.image);
-        if (image.len() as u64).saturating_add(room) < len {
+        if (image.len() as u64).saturating_add(free_space) < len {
             return Err(io::ErrorKind::StorageFull.into());
         }
         image.set_len(len)?;

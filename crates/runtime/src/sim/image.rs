@@ -16,14 +16,14 @@ pub(super) const SECTOR: usize = 512;
 
 /// A sequence number that orders writes relative to syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Moment(u64);
+pub(super) struct Sequence(u64);
 
 /// An unsynced version of a sector or of the file length.
 #[derive(Clone, Debug)]
 struct Version<T> {
-    written: Moment,
+    written: Sequence,
     /// True if a sync that covered this version failed.
-    forgotten: bool,
+    sync_failed: bool,
     value: T,
 }
 
@@ -71,10 +71,10 @@ impl Image {
         let end = start.checked_add(bytes.len()).ok_or(io::ErrorKind::FileTooLarge)?;
         if self.data.len() < end {
             self.data.resize(end, 0);
-            self.note_len();
+            self.record_len();
         }
         self.data[start..end].copy_from_slice(bytes);
-        self.note_sectors(start, end);
+        self.record_sectors(start, end);
         Ok(())
     }
 
@@ -85,20 +85,20 @@ impl Image {
             return Ok(());
         }
         self.data.resize(len, 0);
-        self.note_len();
+        self.record_len();
         // Record the truncated sectors as zeroed, so that their old data does not reappear when the
         // file grows.
-        self.note_sectors(len, old);
+        self.record_sectors(len, old);
         Ok(())
     }
 
     /// Starts a sync. The returned sequence number identifies the writes that it covers.
-    pub(super) fn begin_sync(&self) -> Moment {
-        Moment(self.changes)
+    pub(super) fn begin_sync(&self) -> Sequence {
+        Sequence(self.changes)
     }
 
     /// Completes the sync that started at `began`, making the writes that it covers durable.
-    pub(super) fn finish_sync(&mut self, began: Moment) {
+    pub(super) fn finish_sync(&mut self, began: Sequence) {
         if let Some(len) = settle(&mut self.lens, began) {
             self.synced_len = len;
             self.synced.resize(self.synced.len().max(len.next_multiple_of(SECTOR)), 0);
@@ -115,12 +115,12 @@ impl Image {
 
     /// Fails the sync that started at `began`. Later syncs will not persist the writes that it
     /// covered.
-    pub(super) fn fail_sync(&mut self, began: Moment) {
+    pub(super) fn fail_sync(&mut self, began: Sequence) {
         for version in self.sectors.values_mut().flatten() {
-            version.forgotten |= version.written <= began;
+            version.sync_failed |= version.written <= began;
         }
         for version in &mut self.lens {
-            version.forgotten |= version.written <= began;
+            version.sync_failed |= version.written <= began;
         }
     }
 
@@ -137,8 +137,8 @@ impl Image {
 
     /// Returns random file contents that a crash could leave.
     pub(super) fn crash(&self, rng: &mut Rng) -> Vec<u8> {
-        let fate = Fate::draw(rng);
-        let len = self.crash_len(fate, rng);
+        let mode = CrashMode::random(rng);
+        let len = self.crash_len(mode, rng);
         let mut data = self.synced.clone();
         for (&sector, versions) in &self.sectors {
             let start = sector * SECTOR;
@@ -148,10 +148,10 @@ impl Image {
                 0 => old,
                 n => &versions[n - 1].value[..],
             };
-            let content = match fate {
-                Fate::AllOld => old.to_vec(),
-                Fate::AllNew => versions.last().map_or(old, |version| &version.value).to_vec(),
-                Fate::Mixed => {
+            let content = match mode {
+                CrashMode::AllOld => old.to_vec(),
+                CrashMode::AllNew => versions.last().map_or(old, |version| &version.value).to_vec(),
+                CrashMode::Mixed => {
                     let (front, back) = (pick(rng), pick(rng));
                     tear(front, back, rng)
                 }
@@ -162,60 +162,60 @@ impl Image {
         data
     }
 
-    fn crash_len(&self, fate: Fate, rng: &mut Rng) -> usize {
+    fn crash_len(&self, mode: CrashMode, rng: &mut Rng) -> usize {
         let lens: Vec<usize> = [self.synced_len]
             .into_iter()
             .chain(self.lens.iter().map(|version| version.value))
             .collect();
         let (first, last) = (lens[0], lens[lens.len() - 1]);
-        match fate {
-            Fate::AllOld => first,
-            Fate::AllNew => last,
+        match mode {
+            CrashMode::AllOld => first,
+            CrashMode::AllNew => last,
             // One write may extend a file in several steps, so a crash can leave an intermediate
             // length.
-            Fate::Mixed if rng.chance(0.3) => {
+            CrashMode::Mixed if rng.chance(0.3) => {
                 rng.range(first.min(last) as u64..=first.max(last) as u64) as usize
             }
-            Fate::Mixed => lens[rng.range(0..lens.len() as u64) as usize],
+            CrashMode::Mixed => lens[rng.range(0..lens.len() as u64) as usize],
         }
     }
 
-    fn note_len(&mut self) {
-        let written = self.next_moment();
-        self.lens.push(Version { written, forgotten: false, value: self.data.len() });
+    fn record_len(&mut self) {
+        let written = self.next_sequence();
+        self.lens.push(Version { written, sync_failed: false, value: self.data.len() });
     }
 
     /// Records a new unsynced version of each sector that overlaps `start..end`.
-    fn note_sectors(&mut self, start: usize, end: usize) {
+    fn record_sectors(&mut self, start: usize, end: usize) {
         if start >= end {
             return;
         }
-        let written = self.next_moment();
+        let written = self.next_sequence();
         for sector in start / SECTOR..=(end - 1) / SECTOR {
             let first = (sector * SECTOR).min(self.data.len());
             let mut value = self.data[first..self.data.len().min(first + SECTOR)].to_vec();
             value.resize(SECTOR, 0);
             self.sectors.entry(sector).or_default().push(Version {
                 written,
-                forgotten: false,
+                sync_failed: false,
                 value,
             });
         }
     }
 
-    fn next_moment(&mut self) -> Moment {
+    fn next_sequence(&mut self) -> Sequence {
         self.changes += 1;
-        Moment(self.changes)
+        Sequence(self.changes)
     }
 }
 
 /// Removes the versions covered by the sync that started at `began`, and returns the newest of
 /// them, which is now durable. If an earlier sync of that version failed, removes nothing and
 /// returns `None`.
-fn settle<T: Clone>(versions: &mut Vec<Version<T>>, began: Moment) -> Option<T> {
+fn settle<T: Clone>(versions: &mut Vec<Version<T>>, began: Sequence) -> Option<T> {
     let covered = versions.iter().take_while(|version| version.written <= began).count();
     let newest = versions[..covered].last()?;
-    if newest.forgotten {
+    if newest.sync_failed {
         return None;
     }
     versions.drain(..covered).next_back().map(|version| version.value)
@@ -227,8 +227,8 @@ fn tear(front: &[u8], back: &[u8], rng: &mut Rng) -> Vec<u8> {
     let differs = |&i: &usize| front[i] != back[i];
     match ((0..SECTOR).find(differs), (0..SECTOR).rfind(differs)) {
         (Some(first), Some(last)) if rng.chance(0.3) => {
-            let cut = rng.range(first as u64..=last as u64 + 1) as usize;
-            [&front[..cut], &back[cut..]].concat()
+            let split = rng.range(first as u64..=last as u64 + 1) as usize;
+            [&front[..split], &back[split..]].concat()
         }
         _ => front.to_vec(),
     }
@@ -237,7 +237,7 @@ fn tear(front: &[u8], back: &[u8], rng: &mut Rng) -> Vec<u8> {
 /// How a crash treats unsynced data. It is chosen once per file, so that the all-or-nothing cases
 /// are common.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Fate {
+pub(super) enum CrashMode {
     /// No unsynced data reached the disk.
     AllOld,
     /// All unsynced data reached the disk.
@@ -246,12 +246,12 @@ pub(super) enum Fate {
     Mixed,
 }
 
-impl Fate {
-    pub(super) fn draw(rng: &mut Rng) -> Fate {
+impl CrashMode {
+    pub(super) fn random(rng: &mut Rng) -> CrashMode {
         match rng.range(0..4) {
-            0 => Fate::AllOld,
-            1 => Fate::AllNew,
-            _ => Fate::Mixed,
+            0 => CrashMode::AllOld,
+            1 => CrashMode::AllNew,
+            _ => CrashMode::Mixed,
         }
     }
 }
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn synced_bytes_survive_and_nothing_else_can_be_left() {
+    fn sync_covers_only_earlier_writes() {
         let mut image = Image::default();
         image.write(b"one", 0).unwrap();
         let began = image.begin_sync();
@@ -276,24 +276,28 @@ mod tests {
         image.finish_sync(began);
         // "two" was written after the sync began. It may be intact, zeroed, torn or beyond the
         // recovered length.
-        let left = crashes(&image);
-        assert!(left.iter().all(|data| data.starts_with(b"one") && data.len() <= 6), "{left:?}");
+        let states = crashes(&image);
+        assert!(
+            states.iter().all(|data| data.starts_with(b"one") && data.len() <= 6),
+            "{states:?}"
+        );
         for expected in [&b"one"[..], b"onetwo", b"one\0\0\0", b"onetw\0", b"onet"] {
-            assert!(left.contains(expected), "no crash produced {expected:?}");
+            assert!(states.contains(expected), "no crash produced {expected:?}");
         }
     }
 
     #[test]
-    fn an_overwritten_sector_is_old_new_or_torn() {
+    fn overwritten_sector_is_old_new_or_torn() {
         let mut image = Image::synced(vec![b'a'; 2 * SECTOR]);
         image.write(&[b'b'; 2 * SECTOR], 0).unwrap();
-        let left = crashes(&image);
+        let states = crashes(&image);
         assert!(
-            left.iter()
+            states
+                .iter()
                 .all(|data| data.len() == 2 * SECTOR && data.iter().all(|b| b"ab".contains(b)))
         );
         let first = |data: &Vec<u8>| (data[0], data[SECTOR - 1], data[SECTOR]);
-        let kinds: BTreeSet<_> = left.iter().map(first).collect();
+        let kinds: BTreeSet<_> = states.iter().map(first).collect();
         // The first sector can be old, new or torn in either direction, independently of the
         // second.
         for kind in [(b'a', b'a', b'b'), (b'b', b'b', b'a'), (b'b', b'a', b'a'), (b'a', b'b', b'b')]
@@ -303,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_forgets() {
+    fn sync_after_failure_does_not_persist_data() {
         let mut image = Image::default();
         image.write(b"lost", 0).unwrap();
         image.fail_sync(image.begin_sync());
@@ -320,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_bytes_do_not_come_back() {
+    fn truncated_bytes_do_not_reappear() {
         let mut image = Image::synced(b"secret".to_vec());
         image.set_len(0).unwrap();
         image.finish_sync(image.begin_sync());
@@ -330,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_flipped_everywhere() {
+    fn bit_flip_affects_all_copies() {
         let mut image = Image::synced(vec![0; 3]);
         image.write(&[0], 1).unwrap();
         image.flip_bit(8 + 2);

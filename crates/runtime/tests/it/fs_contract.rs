@@ -177,7 +177,7 @@ fn create_dir_all_creates_parents(fs: &dyn Fs, dir: &Path) {
 }
 
 #[test]
-fn a_lock_in_another_process_is_seen() {
+fn lock_held_by_another_process_is_detected() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("LOCK");
     let fs = RealFs::new();
@@ -192,12 +192,18 @@ fn a_lock_in_another_process_is_seen() {
         Ok(holder) => holder,
         Err(error) => return eprintln!("skipped: cannot run the flock command ({error})"),
     };
-    let mut said = [0; 5];
-    io::Read::read_exact(holder.stdout.as_mut().unwrap(), &mut said).unwrap();
-    assert!(fs.lock(&path).unwrap().is_none(), "locking must fail while another process holds the lock");
+    let mut output = [0; 5];
+    io::Read::read_exact(holder.stdout.as_mut().unwrap(), &mut output).unwrap();
+    assert!(
+        fs.lock(&path).unwrap().is_none(),
+        "locking must fail while another process holds the lock"
+    );
     drop(holder.stdin.take());
     holder.wait().unwrap();
-    assert!(fs.lock(&path).unwrap().is_some(), "locking must succeed after the other process exits");
+    assert!(
+        fs.lock(&path).unwrap().is_some(),
+        "locking must succeed after the other process exits"
+    );
 }
 
 /// Simulates 500 crashes and returns the distinct outcomes, each as a list of file names and
@@ -229,7 +235,7 @@ fn disk() -> SimFs {
 }
 
 #[test]
-fn a_name_may_be_lost_until_its_folder_is_synced() {
+fn new_file_may_be_lost_until_directory_sync() {
     let fs = disk();
     let file = fs.open(Path::new("/d/a")).unwrap();
     file.write_all_at(b"x", 0).unwrap();
@@ -240,7 +246,7 @@ fn a_name_may_be_lost_until_its_folder_is_synced() {
 }
 
 #[test]
-fn a_rename_happens_or_not_and_a_removal_too() {
+fn unsynced_rename_and_removal_are_atomic() {
     let fs = disk();
     for (name, text) in [("a", "new"), ("b", "old"), ("c", "gone")] {
         let path = Path::new("/d").join(name);
@@ -263,16 +269,20 @@ fn a_rename_happens_or_not_and_a_removal_too() {
 }
 
 #[test]
-fn what_lies_in_a_lost_folder_is_lost() {
+fn losing_directory_loses_its_files() {
     let fs = SimFs::new();
     fs.create_dir_all(Path::new("/d")).unwrap();
     write(&fs, Path::new("/d/a"), b"");
     fs.sync_dir(Path::new("/d")).unwrap();
-    assert_eq!(crashes(&fs), BTreeSet::from([files([]), files([("a", "")])]), "the file may be lost because / was not synced");
+    assert_eq!(
+        crashes(&fs),
+        BTreeSet::from([files([]), files([("a", "")])]),
+        "the file may be lost because / was not synced"
+    );
 }
 
 #[test]
-fn a_replaced_file_is_old_or_new_at_every_operation() {
+fn replace_is_atomic_at_every_crash_point() {
     let path = Path::new("/d/F");
     let mut rng = Rng::new(3);
     let mut seen = BTreeSet::new();
@@ -282,7 +292,11 @@ fn a_replaced_file_is_old_or_new_at_every_operation() {
         fs.cut_power_after(operations);
         let done = fs.replace(path, &[b'n'; 1500]).is_ok();
         for _ in 0..50 {
-            let left = fs.crash(&mut rng).read(path).unwrap().expect("the file must exist after any crash");
+            let left = fs
+                .crash(&mut rng)
+                .read(path)
+                .unwrap()
+                .expect("the file must exist after any crash");
             assert!(
                 left == b"old" || left == [b'n'; 1500],
                 "power failure after {operations} operations left {} bytes",
@@ -299,7 +313,7 @@ fn a_replaced_file_is_old_or_new_at_every_operation() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_crash() {
+fn same_seed_gives_same_crash() {
     let fs = disk();
     for name in ["a", "b", "c"] {
         write(&fs, &Path::new("/d").join(name), &[b'x'; 3000]);
@@ -311,7 +325,7 @@ fn the_same_seed_gives_the_same_crash() {
 }
 
 #[test]
-fn a_full_disk_takes_what_fits_and_then_refuses() {
+fn full_disk_writes_what_fits_then_fails() {
     let fs = disk();
     fs.set_capacity(Some(10));
     let file = fs.open(Path::new("/d/a")).unwrap();
@@ -325,7 +339,7 @@ fn a_full_disk_takes_what_fits_and_then_refuses() {
 }
 
 #[test]
-fn an_injected_error_fails_one_sync_and_forgets() {
+fn retried_sync_does_not_persist_data() {
     let fs = disk();
     let file = fs.open(Path::new("/d/a")).unwrap();
     fs.sync_dir(Path::new("/d")).unwrap();
@@ -333,11 +347,14 @@ fn an_injected_error_fails_one_sync_and_forgets() {
     fs.fail_sync(0);
     assert!(file.sync().is_err());
     file.sync().unwrap();
-    assert!(crashes(&fs).contains(&files([("a", "")])), "a sync after a failed one must not make the data durable");
+    assert!(
+        crashes(&fs).contains(&files([("a", "")])),
+        "a sync after a failed one must not make the data durable"
+    );
 }
 
 #[test]
-fn a_held_sync_waits_and_covers_only_what_came_before() {
+fn held_sync_blocks_and_covers_only_earlier_writes() {
     let fs = disk();
     let file = fs.open(Path::new("/d/a")).unwrap();
     fs.sync_dir(Path::new("/d")).unwrap();
@@ -359,7 +376,7 @@ fn a_held_sync_waits_and_covers_only_what_came_before() {
 }
 
 #[test]
-fn without_power_nothing_works_and_a_crash_is_possible() {
+fn operations_fail_after_power_cut() {
     let fs = disk();
     fs.cut_power_after(1);
     let file = fs.open(Path::new("/d/a")).unwrap();
@@ -372,7 +389,7 @@ fn without_power_nothing_works_and_a_crash_is_possible() {
 }
 
 #[test]
-fn a_crash_frees_locks_and_a_flipped_bit_shows() {
+fn crash_releases_locks_and_bit_flip_is_visible() {
     let fs = disk();
     let _held = fs.lock(Path::new("/d/LOCK")).unwrap().unwrap();
     write(&fs, Path::new("/d/a"), b"a");

@@ -5,17 +5,17 @@ use axum::extract::{Path, State};
 use scheduler::ServiceSafePoint;
 use serde_json::{Value, json};
 
-use super::{Answer, ask, done};
+use super::{ApiResult, call_core, success};
 use crate::service::pd::{PdService, is_owner_record};
 
 /// The service ID under which the txn safe point is listed.
 const GC_WORKER: &str = "gc_worker";
 
 /// Returns the GC safe point, the txn safe point and the service safe points that hold them back.
-pub(super) async fn safe_points(State(pd): State<PdService>) -> Answer {
-    let (state, now_s) = ask(&pd, |scheduler, now| {
+pub(super) async fn safe_points(State(pd): State<PdService>) -> ApiResult {
+    let (state, now_s) = call_core(&pd, |scheduler, now| {
         let state = scheduler.gc_state(now)?;
-        Ok(scheduler::Answer { value: (state.value, now.wall_ms / 1000), after: state.after })
+        Ok(scheduler::Response { value: (state.value, now.wall_ms / 1000), after: state.after })
     })
     .await?;
     let barrier = |barrier: &ServiceSafePoint| {
@@ -33,9 +33,12 @@ pub(super) async fn safe_points(State(pd): State<PdService>) -> Answer {
 }
 
 /// Deletes a service safe point, so that it no longer blocks GC.
-pub(super) async fn let_go(State(pd): State<PdService>, Path(id): Path<String>) -> Answer {
-    ask(&pd, move |scheduler, now| scheduler.remove_gc_barrier(now, id.as_bytes())).await?;
-    done("Delete service GC safepoint successfully.")
+pub(super) async fn delete_service_safe_point(
+    State(pd): State<PdService>,
+    Path(id): Path<String>,
+) -> ApiResult {
+    call_core(&pd, move |scheduler, now| scheduler.remove_gc_barrier(now, id.as_bytes())).await?;
+    success("Delete service GC safepoint successfully.")
 }
 
 fn service(id: &str, expired_at: i64, safe_point: u64) -> Value {

@@ -13,7 +13,7 @@ use scheduler::{Keyspace, KeyspaceState};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Answer, Refused, ask};
+use super::{ApiError, ApiResult, call_core};
 use crate::service::pd::PdService;
 
 pub(super) fn router() -> Router<PdService> {
@@ -26,7 +26,7 @@ pub(super) fn router() -> Router<PdService> {
 
 /// The body of a request to create a keyspace.
 #[derive(Deserialize)]
-struct Wanted {
+struct CreateRequest {
     #[serde(default)]
     name: String,
     id: Option<u32>,
@@ -34,23 +34,24 @@ struct Wanted {
     config: Option<BTreeMap<String, String>>,
 }
 
-impl Wanted {
-    fn parse(body: &str) -> Result<Wanted, Refused> {
+impl CreateRequest {
+    fn parse(body: &str) -> Result<CreateRequest, ApiError> {
         serde_json::from_str(body)
-            .map_err(|error| Refused::bad_request(format!("invalid request body: {error}")))
+            .map_err(|error| ApiError::bad_request(format!("invalid request body: {error}")))
     }
 
-    async fn create(self, pd: &PdService) -> Answer {
-        let Wanted { name, id, config } = self;
+    async fn create(self, pd: &PdService) -> ApiResult {
+        let CreateRequest { name, id, config } = self;
         let config = config.unwrap_or_default();
-        let made = ask(pd, move |scheduler, now| scheduler.create_keyspace(now, &name, id, config));
-        Ok(Json(to_json(&*made.await?)))
+        let created =
+            call_core(pd, move |scheduler, now| scheduler.create_keyspace(now, &name, id, config));
+        Ok(Json(to_json(&*created.await?)))
     }
 }
 
 /// Creates a keyspace from `{"name": N, "config": {}}` and allocates an unused ID for it.
-async fn create(State(pd): State<PdService>, body: String) -> Answer {
-    Wanted { id: None, ..Wanted::parse(&body)? }.create(&pd).await
+async fn create(State(pd): State<PdService>, body: String) -> ApiResult {
+    CreateRequest { id: None, ..CreateRequest::parse(&body)? }.create(&pd).await
 }
 
 /// Handles `POST keyspaces/id`, which creates a keyspace with the ID given in the body, for data
@@ -60,23 +61,26 @@ async fn create_with_id(
     State(pd): State<PdService>,
     Path(path): Path<String>,
     body: String,
-) -> Answer {
+) -> ApiResult {
     if path != "id" {
-        return Err(Refused(StatusCode::NOT_FOUND, format!("cannot POST to keyspaces/{path}: use keyspaces or keyspaces/id")));
+        return Err(ApiError(
+            StatusCode::NOT_FOUND,
+            format!("cannot POST to keyspaces/{path}: use keyspaces or keyspaces/id"),
+        ));
     }
-    let wanted = Wanted::parse(&body)?;
-    if wanted.id.is_none() {
-        return Err(Refused::bad_request("keyspace id is empty"));
+    let request = CreateRequest::parse(&body)?;
+    if request.id.is_none() {
+        return Err(ApiError::bad_request("keyspace id is empty"));
     }
-    wanted.create(&pd).await
+    request.create(&pd).await
 }
 
-async fn one(State(pd): State<PdService>, Path(name): Path<String>) -> Answer {
-    Ok(Json(to_json(&*ask(&pd, move |scheduler, _| scheduler.keyspace(&name)).await?)))
+async fn one(State(pd): State<PdService>, Path(name): Path<String>) -> ApiResult {
+    Ok(Json(to_json(&*call_core(&pd, move |scheduler, _| scheduler.keyspace(&name)).await?)))
 }
 
-async fn by_id(State(pd): State<PdService>, Path(id): Path<u32>) -> Answer {
-    Ok(Json(to_json(&*ask(&pd, move |scheduler, _| scheduler.keyspace_by_id(id)).await?)))
+async fn by_id(State(pd): State<PdService>, Path(id): Path<u32>) -> ApiResult {
+    Ok(Json(to_json(&*call_core(&pd, move |scheduler, _| scheduler.keyspace_by_id(id)).await?)))
 }
 
 /// Pagination parameters for listing keyspaces.
@@ -89,18 +93,19 @@ struct Page {
 }
 
 /// Lists up to `limit` keyspaces, starting at `page_token`. A missing or zero limit means no limit.
-async fn all(State(pd): State<PdService>, Query(page): Query<Page>) -> Answer {
+async fn all(State(pd): State<PdService>, Query(page): Query<Page>) -> ApiResult {
     let number = |text: &str, name| match text {
         "" => Ok(0),
-        text => {
-            text.parse::<u32>().map_err(|_| Refused::bad_request(format!("invalid {name}: expected a non-negative integer")))
-        }
+        text => text.parse::<u32>().map_err(|_| {
+            ApiError::bad_request(format!("invalid {name}: expected a non-negative integer"))
+        }),
     };
     let from = number(&page.page_token, "page_token")?;
     let limit = usize::try_from(number(&page.limit, "limit")?).unwrap_or(usize::MAX);
     // Fetch one extra keyspace. Its ID is the next page token.
-    let wanted = if limit == 0 { 0 } else { limit.saturating_add(1) };
-    let mut found = ask(&pd, move |scheduler, _| Ok(scheduler.all_keyspaces(from, wanted))).await?;
+    let fetch_limit = if limit == 0 { 0 } else { limit.saturating_add(1) };
+    let mut found =
+        call_core(&pd, move |scheduler, _| Ok(scheduler.all_keyspaces(from, fetch_limit))).await?;
     let next = if limit == 0 { Vec::new() } else { found.split_off(limit.min(found.len())) };
     Ok(Json(json!({
         "keyspaces": found.iter().map(|keyspace| to_json(keyspace)).collect::<Vec<_>>(),
@@ -110,11 +115,15 @@ async fn all(State(pd): State<PdService>, Query(page): Query<Page>) -> Answer {
 
 /// Changes a keyspace's state, which controls whether clients may use it. Example body:
 /// `{"state": "disabled"}`.
-async fn set_state(State(pd): State<PdService>, Path(name): Path<String>, body: String) -> Answer {
-    let state = super::object(&body)?;
+async fn set_state(
+    State(pd): State<PdService>,
+    Path(name): Path<String>,
+    body: String,
+) -> ApiResult {
+    let state = super::parse_object(&body)?;
     let state = state.get("state").and_then(Value::as_str).and_then(KeyspaceState::parse);
-    let state = state.ok_or_else(|| Refused::bad_request("unknown target state"))?;
-    let changed = ask(&pd, move |scheduler, now| {
+    let state = state.ok_or_else(|| ApiError::bad_request("unknown target state"))?;
+    let changed = call_core(&pd, move |scheduler, now| {
         let id = scheduler.keyspace(&name)?.value.id;
         scheduler.set_keyspace_state(now, id, state)
     });

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use rpc::{TIKV_VERSION, net::acceptor::Caller};
 use serde_json::{Value, json};
 
-use super::{Answer, Refused, done};
+use super::{ApiError, ApiResult, success};
 use crate::{
     members::join::introduce,
     service::{
@@ -31,13 +31,13 @@ pub(super) fn router() -> Router<PdService> {
 }
 
 /// Reports each member's health. A member is healthy if it responds with this cluster's ID.
-async fn health(State(pd): State<PdService>, caller: Option<Extension<Caller>>) -> Answer {
+async fn health(State(pd): State<PdService>, caller: Option<Extension<Caller>>) -> ApiResult {
     let (members, _) = pd.members()?;
     let health = members.iter().map(|member| async {
         let is_healthy = member.id == pd.member().id
             || introduce(&member.client_address, pd.security())
                 .await
-                .is_some_and(|answer| answer.cluster_id == pd.cluster_id().0);
+                .is_some_and(|response| response.cluster_id == pd.cluster_id().0);
         json!({
             "name": member.name,
             "member_id": member.id,
@@ -45,7 +45,7 @@ async fn health(State(pd): State<PdService>, caller: Option<Extension<Caller>>) 
             "health": is_healthy,
         })
     });
-    Ok(Json(urls::in_json(caller, join_all(health).await.into())))
+    Ok(Json(urls::rewrite_json(caller, join_all(health).await.into())))
 }
 
 fn to_json(member: &Member) -> Value {
@@ -58,7 +58,7 @@ fn to_json(member: &Member) -> Value {
     })
 }
 
-async fn all(State(pd): State<PdService>, caller: Option<Extension<Caller>>) -> Answer {
+async fn all(State(pd): State<PdService>, caller: Option<Extension<Caller>>) -> ApiResult {
     let (members, leader) = pd.members()?;
     let leader = leader.as_ref().map(to_json);
     let members = json!({
@@ -66,41 +66,45 @@ async fn all(State(pd): State<PdService>, caller: Option<Extension<Caller>>) -> 
         "members": members.iter().map(to_json).collect::<Vec<_>>(),
         "leader": leader, "etcd_leader": leader,
     });
-    Ok(Json(urls::in_json(caller, members)))
+    Ok(Json(urls::rewrite_json(caller, members)))
 }
 
-async fn leader(State(pd): State<PdService>, caller: Option<Extension<Caller>>) -> Answer {
+async fn leader(State(pd): State<PdService>, caller: Option<Extension<Caller>>) -> ApiResult {
     match pd.members()? {
-        (_, Some(leader)) => Ok(Json(urls::in_json(caller, to_json(&leader)))),
-        (_, None) => Err(Refused(StatusCode::SERVICE_UNAVAILABLE, "no leader".to_owned())),
+        (_, Some(leader)) => Ok(Json(urls::rewrite_json(caller, to_json(&leader)))),
+        (_, None) => Err(ApiError(StatusCode::SERVICE_UNAVAILABLE, "no leader".to_owned())),
     }
 }
 
-fn find(pd: &PdService, what: &str, is: impl Fn(&Member) -> bool) -> Result<Member, Refused> {
-    let found = pd.members()?.0.into_iter().find(is);
-    found.ok_or_else(|| Refused(StatusCode::NOT_FOUND, format!("not found, pd: {what}")))
+fn find(
+    pd: &PdService,
+    name_or_id: &str,
+    predicate: impl Fn(&Member) -> bool,
+) -> Result<Member, ApiError> {
+    let found = pd.members()?.0.into_iter().find(predicate);
+    found.ok_or_else(|| ApiError(StatusCode::NOT_FOUND, format!("not found, pd: {name_or_id}")))
 }
 
-async fn remove_by_name(State(pd): State<PdService>, Path(name): Path<String>) -> Answer {
+async fn remove_by_name(State(pd): State<PdService>, Path(name): Path<String>) -> ApiResult {
     remove(&pd, find(&pd, &name, |member| member.name == name)?).await
 }
 
-async fn remove_by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> Answer {
+async fn remove_by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> ApiResult {
     remove(&pd, find(&pd, &id.to_string(), |member| member.id == id)?).await
 }
 
-async fn remove(pd: &PdService, member: Member) -> Answer {
+async fn remove(pd: &PdService, member: Member) -> ApiResult {
     pd.scheduler().change(|core, now| core.remove_member(now, member.id)).await?;
-    done(&format!("removed, pd: {}", member.name))
+    success(&format!("removed, pd: {}", member.name))
 }
 
-async fn resign(State(pd): State<PdService>) -> Answer {
+async fn resign(State(pd): State<PdService>) -> ApiResult {
     pd.scheduler().transfer_leader(None)?;
-    done("The resign command is submitted.")
+    success("The resign command is submitted.")
 }
 
-async fn transfer(State(pd): State<PdService>, Path(name): Path<String>) -> Answer {
+async fn transfer(State(pd): State<PdService>, Path(name): Path<String>) -> ApiResult {
     let member = find(&pd, &name, |member| member.name == name)?;
     pd.scheduler().transfer_leader(Some(member.id))?;
-    done("The transfer command is submitted.")
+    success("The transfer command is submitted.")
 }

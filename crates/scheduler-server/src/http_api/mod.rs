@@ -36,7 +36,7 @@ use types::catalogue::CATALOGUE;
 use crate::{recovery::quorum_loss::QuorumRecovery, service::pd::PdService};
 
 /// Builds the scheduler's HTTP router.
-pub(crate) fn router(probes: Probes, pd: PdService, majorities: QuorumRecovery) -> Router {
+pub(crate) fn router(probes: Probes, pd: PdService, recovery: QuorumRecovery) -> Router {
     let api = Router::new()
         .route("/version", get(async || Json(json!({ "version": format!("v{TIKV_VERSION}") }))))
         .route("/status", get(status))
@@ -44,14 +44,14 @@ pub(crate) fn router(probes: Probes, pd: PdService, majorities: QuorumRecovery) 
         .route("/cluster", get(cluster))
         .route("/cluster/status", get(cluster_status))
         .route("/stores", get(stores::all))
-        .route("/stores/remove-tombstone", delete(stores::forget_tombstones))
+        .route("/stores/remove-tombstone", delete(stores::remove_tombstones))
         .route("/store/{id}", get(stores::one).delete(stores::remove))
         .route("/store/{id}/state", post(stores::set_state))
         .route("/regions", get(regions::all))
         .route("/regions/count", get(regions::count))
         .route("/regions/key", get(regions::from_key))
-        .route("/regions/store/{id}", get(regions::of_store))
-        .route("/regions/check/{what}", get(regions::with_trouble))
+        .route("/regions/store/{id}", get(regions::by_store))
+        .route("/regions/check/{what}", get(regions::by_check))
         .route("/region/id/{id}", get(regions::by_id))
         .route("/region/key/{key}", get(regions::by_key))
         .route("/operators", get(operators::all).post(operators::add))
@@ -62,13 +62,13 @@ pub(crate) fn router(probes: Probes, pd: PdService, majorities: QuorumRecovery) 
         .route("/config/replicate", get(settings::replication).post(settings::change_replication))
         .route("/feature-level", get(levels::show).post(levels::raise))
         .route("/gc/safepoint", get(gc::safe_points))
-        .route("/gc/safepoint/{id}", delete(gc::let_go))
-        .route("/min-resolved-ts", get(resolved::of_scope))
-        .route("/min-resolved-ts/{store}", get(resolved::of_store))
+        .route("/gc/safepoint/{id}", delete(gc::delete_service_safe_point))
+        .route("/min-resolved-ts", get(resolved::by_scope))
+        .route("/min-resolved-ts/{store}", get(resolved::by_store))
         .merge(members::router())
         .with_state(pd.clone());
     Router::new()
-        .nest("/pd/api/v1", api.merge(unsafe_recovery::router(majorities)))
+        .nest("/pd/api/v1", api.merge(unsafe_recovery::router(recovery)))
         .nest("/pd/api/v2", keyspaces::router().with_state(pd))
         .route(
             "/api/v1/errors",
@@ -80,16 +80,16 @@ pub(crate) fn router(probes: Probes, pd: PdService, majorities: QuorumRecovery) 
 
 /// An error response. As in PD, the body is a JSON string.
 #[derive(Debug)]
-struct Refused(StatusCode, String);
+struct ApiError(StatusCode, String);
 
-impl Refused {
-    fn bad_request(why: impl Into<String>) -> Refused {
-        Refused(StatusCode::BAD_REQUEST, why.into())
+impl ApiError {
+    fn bad_request(message: impl Into<String>) -> ApiError {
+        ApiError(StatusCode::BAD_REQUEST, message.into())
     }
 }
 
-impl From<scheduler::Error> for Refused {
-    fn from(error: scheduler::Error) -> Refused {
+impl From<scheduler::Error> for ApiError {
+    fn from(error: scheduler::Error) -> ApiError {
         use scheduler::Error;
         let code = match &error {
             Error::StoreNotFound { .. }
@@ -99,54 +99,55 @@ impl From<scheduler::Error> for Refused {
             Error::Invalid { .. } | Error::KeyTooLarge { .. } | Error::StoreAlive { .. } => {
                 StatusCode::BAD_REQUEST
             }
-            Error::LevelNotKnown { .. } | Error::NoRoomElsewhere { .. } | Error::KeyspaceExists => {
-                StatusCode::CONFLICT
-            }
-            Error::Busy { .. } | Error::Learning { .. } | Error::NotLeader { .. } => {
+            Error::LevelNotSupported { .. }
+            | Error::NotEnoughStores { .. }
+            | Error::KeyspaceExists => StatusCode::CONFLICT,
+            Error::Busy { .. } | Error::Recovering { .. } | Error::NotLeader { .. } => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Refused(code, format!("{error} [{}]", error.code()))
+        ApiError(code, format!("{error} [{}]", error.code()))
     }
 }
 
-impl From<Status> for Refused {
-    fn from(status: Status) -> Refused {
+impl From<Status> for ApiError {
+    fn from(status: Status) -> ApiError {
         let code = match status.code() {
             tonic::Code::NotFound | tonic::Code::Unknown => StatusCode::NOT_FOUND,
             tonic::Code::InvalidArgument => StatusCode::BAD_REQUEST,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Refused(code, status.message().to_owned())
+        ApiError(code, status.message().to_owned())
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         (self.0, Json(self.1)).into_response()
     }
 }
 
-type Answer = Result<Json<Value>, Refused>;
+type ApiResult = Result<Json<Value>, ApiError>;
 
 /// Runs `call` on the scheduler core, and waits until the state behind its result is durable.
-async fn ask<T: Send + 'static>(
+async fn call_core<T: Send + 'static>(
     pd: &PdService,
-    call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<scheduler::Answer<T>> + Send,
-) -> Result<T, Refused> {
+    call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<scheduler::Response<T>> + Send,
+) -> Result<T, ApiError> {
     Ok(pd.scheduler().run(call).await?)
 }
 
 /// Parses a request body as a JSON object. The content type is ignored because curl labels every
 /// body as a form by default.
-fn object(body: &str) -> Result<Map<String, Value>, Refused> {
-    serde_json::from_str(body).map_err(|error| Refused::bad_request(format!("invalid request body: {error}")))
+fn parse_object(body: &str) -> Result<Map<String, Value>, ApiError> {
+    serde_json::from_str(body)
+        .map_err(|error| ApiError::bad_request(format!("invalid request body: {error}")))
 }
 
 /// Returns PD's response to a successful change, which is a message encoded as a JSON string.
-fn done(sentence: &str) -> Answer {
-    Ok(Json(sentence.into()))
+fn success(message: &str) -> ApiResult {
+    Ok(Json(message.into()))
 }
 
 async fn status() -> Json<Value> {
@@ -155,13 +156,13 @@ async fn status() -> Json<Value> {
     )
 }
 
-async fn cluster(State(pd): State<PdService>) -> Answer {
+async fn cluster(State(pd): State<PdService>) -> ApiResult {
     let request = Request::new(pdpb::GetClusterConfigRequest { header: pd.request_header() });
     let cluster = pd.get_cluster_config(request).await?.into_inner().cluster.unwrap_or_default();
     Ok(Json(json!({ "id": cluster.id, "max_peer_count": cluster.max_peer_count })))
 }
 
-async fn cluster_status(State(pd): State<PdService>) -> Answer {
+async fn cluster_status(State(pd): State<PdService>) -> ApiResult {
     let request = Request::new(pdpb::IsBootstrappedRequest { header: pd.request_header() });
     let is_initialized = pd.is_bootstrapped(request).await?.into_inner().bootstrapped;
     Ok(Json(json!({ "is_initialized": is_initialized, "replication_status": "" })))
@@ -177,10 +178,9 @@ fn error_entry(entry: &types::catalogue::Entry) -> Value {
 async fn error_by_code(Path(code): Path<String>) -> Response {
     match types::Code::parse(&code) {
         Some(code) => Json(error_entry(code.entry())).into_response(),
-        None => (
-            StatusCode::NOT_FOUND,
-            Json(json!({ "title": format!("unknown error code {code}") })),
-        )
-            .into_response(),
+        None => {
+            (StatusCode::NOT_FOUND, Json(json!({ "title": format!("unknown error code {code}") })))
+                .into_response()
+        }
     }
 }

@@ -8,21 +8,21 @@ use scheduler::{Change, OperatorInfo, Status};
 use serde_json::{Map, Value, json};
 use types::{Bytes, RegionId, StoreId, limits::SPLIT_REGIONS_MAX};
 
-use super::{Answer, Refused, ask, done, object, regions::from_hex};
+use super::{ApiError, ApiResult, call_core, parse_object, regions::from_hex, success};
 use crate::service::pd::PdService;
 
 /// Maximum number of split keys in one operator.
-const CUTS_MAX: usize = SPLIT_REGIONS_MAX as usize;
+const SPLIT_KEYS_MAX: usize = SPLIT_REGIONS_MAX as usize;
 
 /// Lists the running operators, one line each.
-pub(super) async fn all(State(pd): State<PdService>) -> Answer {
-    let operators = ask(&pd, |scheduler, _| Ok(scheduler.operators())).await?;
-    Ok(Json(operators.iter().map(line).collect()))
+pub(super) async fn all(State(pd): State<PdService>) -> ApiResult {
+    let operators = call_core(&pd, |scheduler, _| Ok(scheduler.operators())).await?;
+    Ok(Json(operators.iter().map(format_operator).collect()))
 }
 
 /// Returns the region's running operator, or the one that finished in the last few minutes.
-pub(super) async fn one(State(pd): State<PdService>, Path(region): Path<u64>) -> Answer {
-    let info = ask(&pd, move |scheduler, _| scheduler.operator(RegionId(region))).await?;
+pub(super) async fn one(State(pd): State<PdService>, Path(region): Path<u64>) -> ApiResult {
+    let info = call_core(&pd, move |scheduler, _| scheduler.operator(RegionId(region))).await?;
     let status = match info.status {
         Status::Running => "RUNNING".to_owned(),
         Status::Success => "SUCCESS".to_owned(),
@@ -30,29 +30,30 @@ pub(super) async fn one(State(pd): State<PdService>, Path(region): Path<u64>) ->
         Status::Replaced => "REPLACED".to_owned(),
         Status::Canceled(why) => format!("CANCEL ({why})"),
     };
-    Ok(Json(format!("status: {status}, operator: {}", line(&info)).into()))
+    Ok(Json(format!("status: {status}, operator: {}", format_operator(&info)).into()))
 }
 
 /// Creates an operator for a region.
-pub(super) async fn add(State(pd): State<PdService>, body: String) -> Answer {
-    let (region, mut change) = wanted(&object(&body)?)?;
+pub(super) async fn add(State(pd): State<PdService>, body: String) -> ApiResult {
+    let (region, mut change) = parse_request(&parse_object(&body)?)?;
     let left = match &mut change {
-        Change::Split { keys } => keys.split_off(keys.len().min(CUTS_MAX)).len(),
+        Change::Split { keys } => keys.split_off(keys.len().min(SPLIT_KEYS_MAX)).len(),
         _ => 0,
     };
-    ask(&pd, move |scheduler, _| scheduler.add_operator(region, change)).await?;
+    call_core(&pd, move |scheduler, _| scheduler.add_operator(region, change)).await?;
     match left {
-        0 => done("The operator is created."),
-        left => done(&format!(
-            "The operator is created. It splits the region at the first {CUTS_MAX} keys. Send another request for the remaining {left}."
+        0 => success("The operator is created."),
+        left => success(&format!(
+            "The operator is created. It splits the region at the first {SPLIT_KEYS_MAX} keys. \
+             Send another request for the remaining {left}."
         )),
     }
 }
 
 /// Cancels the region's running operator.
-pub(super) async fn cancel(State(pd): State<PdService>, Path(region): Path<u64>) -> Answer {
-    ask(&pd, move |scheduler, _| scheduler.cancel_operator(RegionId(region))).await?;
-    done("The pending operator is canceled.")
+pub(super) async fn cancel(State(pd): State<PdService>, Path(region): Path<u64>) -> ApiResult {
+    call_core(&pd, move |scheduler, _| scheduler.cancel_operator(RegionId(region))).await?;
+    success("The pending operator is canceled.")
 }
 
 /// Lists the balance schedulers. They cannot be removed, but setting their limits to zero disables
@@ -61,7 +62,7 @@ pub(super) async fn schedulers() -> Json<Value> {
     Json(json!(["balance-leader-scheduler", "balance-region-scheduler"]))
 }
 
-fn line(info: &OperatorInfo) -> String {
+fn format_operator(info: &OperatorInfo) -> String {
     let OperatorInfo { region, desc, kinds, steps, done, .. } = info;
     let steps: Vec<String> = steps.iter().map(ToString::to_string).collect();
     format!(
@@ -72,14 +73,14 @@ fn line(info: &OperatorInfo) -> String {
 }
 
 /// Parses a request in PD's format into the target region and the requested change.
-fn wanted(request: &Map<String, Value>) -> Result<(RegionId, Change), Refused> {
+fn parse_request(request: &Map<String, Value>) -> Result<(RegionId, Change), ApiError> {
     let number = |name: &str| {
         let value = request.get(name).and_then(Value::as_u64);
-        value.ok_or_else(|| Refused::bad_request(format!("missing {name}")))
+        value.ok_or_else(|| ApiError::bad_request(format!("missing {name}")))
     };
     let store = |name: &str| number(name).map(StoreId);
     let name = request.get("name").and_then(Value::as_str);
-    let change = match name.ok_or_else(|| Refused::bad_request("missing operator name"))? {
+    let change = match name.ok_or_else(|| ApiError::bad_request("missing operator name"))? {
         "transfer-leader" => Change::TransferLeader { to: store("to_store_id")? },
         "add-peer" => Change::Add { store: store("store_id")? },
         "remove-peer" => Change::Remove { store: store("store_id")? },
@@ -89,9 +90,10 @@ fn wanted(request: &Map<String, Value>) -> Result<(RegionId, Change), Refused> {
         "split-region" => Change::Split { keys: split_keys(request)? },
         other => {
             let message = format!(
-                "unsupported operator {other}: expected transfer-leader, transfer-peer, add-peer, remove-peer or split-region"
+                "unsupported operator {other}: expected transfer-leader, transfer-peer, add-peer, \
+                 remove-peer or split-region"
             );
-            return Err(Refused::bad_request(message));
+            return Err(ApiError::bad_request(message));
         }
     };
     Ok((RegionId(number("region_id")?), change))
@@ -99,7 +101,7 @@ fn wanted(request: &Map<String, Value>) -> Result<(RegionId, Change), Refused> {
 
 /// Parses the split keys, which are hex strings of keys in their stored encoding. An empty result
 /// means splitting the region in the middle.
-fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, Refused> {
+fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, ApiError> {
     let by_key = request
         .get("policy")
         .and_then(Value::as_str)
@@ -107,11 +109,13 @@ fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, Refused> {
     let keys = request.get("keys").and_then(Value::as_array);
     let keys = match (by_key, keys) {
         (true, Some(keys)) if !keys.is_empty() => keys,
-        (true, _) => return Err(Refused::bad_request("missing keys")),
+        (true, _) => return Err(ApiError::bad_request("missing keys")),
         (false, _) => return Ok(Vec::new()),
     };
     let key = |key: &Value| {
-        let text = key.as_str().ok_or_else(|| Refused::bad_request("invalid split key: expected a hex string"))?;
+        let text = key
+            .as_str()
+            .ok_or_else(|| ApiError::bad_request("invalid split key: expected a hex string"))?;
         from_hex(text)
     };
     keys.iter().map(key).collect()
@@ -122,11 +126,12 @@ mod tests {
     use super::*;
 
     fn read(request: Value) -> Result<(RegionId, Change), String> {
-        wanted(request.as_object().expect("request should be a JSON object")).map_err(|refused| refused.1)
+        parse_request(request.as_object().expect("request should be a JSON object"))
+            .map_err(|error| error.1)
     }
 
     #[test]
-    fn requests_are_pds() {
+    fn parses_pd_operator_requests() {
         let store = |id| StoreId(id);
         let cases = [
             (
@@ -160,12 +165,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
-        for (request, why) in [
+    fn invalid_request_error_names_the_problem() {
+        for (request, expected) in [
             (json!({ "region_id": 2 }), "missing operator name"),
             (json!({ "name": "add-peer", "store_id": 4 }), "missing region_id"),
             (json!({ "name": "add-peer", "region_id": 2 }), "missing store_id"),
-            (json!({ "name": "merge-region", "source_region_id": 2 }), "unsupported operator merge-region"),
+            (
+                json!({ "name": "merge-region", "source_region_id": 2 }),
+                "unsupported operator merge-region",
+            ),
             (json!({ "name": "split-region", "region_id": 2, "policy": "usekey" }), "missing keys"),
             (
                 json!({ "name": "split-region", "region_id": 2, "policy": "usekey", "keys": ["x"] }),
@@ -173,7 +181,7 @@ mod tests {
             ),
         ] {
             let error = read(request).expect_err("request should be rejected");
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

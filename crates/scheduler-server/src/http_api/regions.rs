@@ -12,7 +12,7 @@ use scheduler::{RegionInfo, Scheduler};
 use serde_json::{Value, json};
 use types::{Bytes, KeyRange, Peer, PeerRole, RegionId, StoreId, typed};
 
-use super::{Answer, Refused, ask};
+use super::{ApiError, ApiResult, call_core};
 use crate::service::pd::PdService;
 
 /// Default number of regions that a scan returns.
@@ -20,22 +20,22 @@ const SCAN_LIMIT: usize = 16;
 
 /// Batch sizes for scanning and for serializing regions. A batch takes 1-2 ms. Handlers yield
 /// between batches so that other tasks, especially TSO requests, are not delayed.
-const LOOKED_AT_ONCE: usize = 1024;
-const WRITTEN_AT_ONCE: usize = 32;
+const SCAN_BATCH_SIZE: usize = 1024;
+const SERIALIZE_BATCH_SIZE: usize = 32;
 
 /// Lists all regions.
-pub(super) async fn all(State(pd): State<PdService>) -> Listed {
+pub(super) async fn all(State(pd): State<PdService>) -> ListResult {
     regions_where(&pd, |_, _, _| true).await
 }
 
 /// Returns the number of regions.
-pub(super) async fn count(State(pd): State<PdService>) -> Answer {
-    let count = ask(&pd, |scheduler, _| scheduler.region_count()).await?;
+pub(super) async fn count(State(pd): State<PdService>) -> ApiResult {
+    let count = call_core(&pd, |scheduler, _| scheduler.region_count()).await?;
     Ok(Json(json!({ "count": count })))
 }
 
 /// Lists up to `limit` regions from `key` to `end_key`. A zero or negative limit means no limit.
-pub(super) async fn from_key(State(pd): State<PdService>, RawQuery(query): RawQuery) -> Listed {
+pub(super) async fn from_key(State(pd): State<PdService>, RawQuery(query): RawQuery) -> ListResult {
     let query = query.unwrap_or_default();
     let key = |name| stored_key(value(&query, name), &query);
     let range = KeyRange { start: key("key")?, end: key("end_key")? };
@@ -45,87 +45,88 @@ pub(super) async fn from_key(State(pd): State<PdService>, RawQuery(query): RawQu
             .ok()
             .and_then(|limit| limit.parse::<i64>().ok())
             .map(|limit| usize::try_from(limit).unwrap_or(0))
-            .ok_or_else(|| Refused::bad_request("invalid limit: expected an integer"))?,
+            .ok_or_else(|| ApiError::bad_request("invalid limit: expected an integer"))?,
     };
     let limit = if limit == 0 { usize::MAX } else { limit };
-    Ok(list(&look(&pd, range, limit, |_, _| true).await?).await)
+    Ok(list(&scan(&pd, range, limit, |_, _| true).await?).await)
 }
 
 /// Lists the regions that have a peer on the given store.
-pub(super) async fn of_store(State(pd): State<PdService>, Path(id): Path<u64>) -> Listed {
+pub(super) async fn by_store(State(pd): State<PdService>, Path(id): Path<u64>) -> ListResult {
     regions_where(&pd, move |_, info, _| info.region.peer_on(StoreId(id)).is_some()).await
 }
 
 /// Lists the regions that match one of PD's checks, such as `miss-peer`. The `one-machine` check is
 /// a tinykv extension. It lists the regions that would lose quorum if a single machine failed.
-pub(super) async fn with_trouble(State(pd): State<PdService>, Path(what): Path<String>) -> Listed {
-    let has_trouble: fn(&Scheduler, &RegionInfo, usize) -> bool = match what.as_str() {
-        "miss-peer" => |_, info, wanted| info.region.peers.len() < wanted,
-        "extra-peer" => |_, info, wanted| wanted < info.region.peers.len(),
+pub(super) async fn by_check(State(pd): State<PdService>, Path(what): Path<String>) -> ListResult {
+    let predicate: fn(&Scheduler, &RegionInfo, usize) -> bool = match what.as_str() {
+        "miss-peer" => |_, info, max_replicas| info.region.peers.len() < max_replicas,
+        "extra-peer" => |_, info, max_replicas| max_replicas < info.region.peers.len(),
         "down-peer" => |_, info, _| !info.down_peers.is_empty(),
         "pending-peer" => |_, info, _| !info.pending_peers.is_empty(),
         "learner-peer" => {
             |_, info, _| info.region.peers.iter().any(|peer| peer.role == PeerRole::Learner)
         }
         "empty-region" => |_, info, _| info.approximate_size <= types::limits::REGION_WEIGHT_MIN,
-        "one-machine" => |scheduler, info, _| scheduler.stops_with_a_machine(info),
-        _ => return Err(Refused::bad_request(format!("unknown region check {what}"))),
+        "one-machine" => |scheduler, info, _| scheduler.has_single_point_of_failure(info),
+        _ => return Err(ApiError::bad_request(format!("unknown region check {what}"))),
     };
-    regions_where(&pd, has_trouble).await
+    regions_where(&pd, predicate).await
 }
 
 /// Returns the region with the given ID.
-pub(super) async fn by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> Answer {
-    one(ask(&pd, move |scheduler, _| scheduler.get_region_by_id(RegionId(id))).await?)
+pub(super) async fn by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> ApiResult {
+    one(call_core(&pd, move |scheduler, _| scheduler.get_region_by_id(RegionId(id))).await?)
 }
 
 /// Returns the region that contains a key. The key is in its stored encoding, and is either
 /// percent-encoded or, with `?format=hex`, hex-encoded.
-pub(super) async fn by_key(State(pd): State<PdService>, uri: Uri) -> Answer {
+pub(super) async fn by_key(State(pd): State<PdService>, uri: Uri) -> ApiResult {
     // Parse the URI directly because keys are arbitrary bytes and axum's path extractors accept
     // only UTF-8.
     let (_, key) = uri.path().rsplit_once('/').unwrap_or_default();
     let key = stored_key(typed::bytes::from_url(key), uri.query().unwrap_or_default())?;
-    one(ask(&pd, move |scheduler, _| scheduler.get_region(&key)).await?)
+    one(call_core(&pd, move |scheduler, _| scheduler.get_region(&key)).await?)
 }
 
-fn one(found: Option<Arc<RegionInfo>>) -> Answer {
+fn one(found: Option<Arc<RegionInfo>>) -> ApiResult {
     match found {
         Some(info) => Ok(Json(region_json(&info))),
-        None => Err(Refused(StatusCode::NOT_FOUND, "region not found".to_owned())),
+        None => Err(ApiError(StatusCode::NOT_FOUND, "region not found".to_owned())),
     }
 }
 
 /// Lists the regions that match `predicate`. Its last argument is the configured replica count.
 async fn regions_where(
     pd: &PdService,
-    is_wanted: impl Fn(&Scheduler, &RegionInfo, usize) -> bool + Copy + Send,
-) -> Listed {
-    let config = ask(pd, |scheduler, _| scheduler.cluster_config()).await?;
+    predicate: impl Fn(&Scheduler, &RegionInfo, usize) -> bool + Copy + Send,
+) -> ListResult {
+    let config = call_core(pd, |scheduler, _| scheduler.cluster_config()).await?;
     let replicas = usize::try_from(config.max_peer_count).unwrap_or(usize::MAX);
-    let is_wanted =
-        move |scheduler: &Scheduler, info: &RegionInfo| is_wanted(scheduler, info, replicas);
-    Ok(list(&look(pd, KeyRange::all(), usize::MAX, is_wanted).await?).await)
+    let predicate =
+        move |scheduler: &Scheduler, info: &RegionInfo| predicate(scheduler, info, replicas);
+    Ok(list(&scan(pd, KeyRange::all(), usize::MAX, predicate).await?).await)
 }
 
 /// Scans the first `limit` regions that overlap `range`, and returns those that match `predicate`.
-async fn look(
+async fn scan(
     pd: &PdService,
     mut range: KeyRange,
     limit: usize,
-    is_wanted: impl Fn(&Scheduler, &RegionInfo) -> bool + Copy + Send,
-) -> Result<Vec<Arc<RegionInfo>>, Refused> {
+    predicate: impl Fn(&Scheduler, &RegionInfo) -> bool + Copy + Send,
+) -> Result<Vec<Arc<RegionInfo>>, ApiError> {
     let (mut found, mut left) = (Vec::new(), limit);
     while 0 < left {
-        let (part, count) = (range.clone(), left.min(LOOKED_AT_ONCE));
-        let part = ask(pd, move |scheduler, _| {
-            let scheduler::Answer { value: part, after } = scheduler.scan_regions(&part, count)?;
+        let (part, count) = (range.clone(), left.min(SCAN_BATCH_SIZE));
+        let part = call_core(pd, move |scheduler, _| {
+            let scheduler::Response { value: part, after } =
+                scheduler.scan_regions(&part, count)?;
             let end = part.last().map(|last| last.region.range.end.clone()).unwrap_or_default();
-            let wanted = part.into_iter().filter(|info| is_wanted(scheduler, info));
-            Ok(scheduler::Answer { value: (wanted.collect::<Vec<_>>(), end), after })
+            let matching = part.into_iter().filter(|info| predicate(scheduler, info));
+            Ok(scheduler::Response { value: (matching.collect::<Vec<_>>(), end), after })
         });
-        let (wanted, end) = part.await?;
-        found.extend(wanted);
+        let (matching, end) = part.await?;
+        found.extend(matching);
         left -= count;
         if end.is_empty() || (!range.end.is_empty() && range.end <= end) {
             break;
@@ -137,13 +138,13 @@ async fn look(
 }
 
 /// A JSON response that is already serialized.
-type Written = ([(HeaderName, &'static str); 1], Vec<u8>);
+type SerializedJson = ([(HeaderName, &'static str); 1], Vec<u8>);
 
-type Listed = Result<Written, Refused>;
+type ListResult = Result<SerializedJson, ApiError>;
 
-async fn list(regions: &[Arc<RegionInfo>]) -> Written {
+async fn list(regions: &[Arc<RegionInfo>]) -> SerializedJson {
     let mut body = format!("{{\"count\":{},\"regions\":[", regions.len()).into_bytes();
-    for (at, part) in regions.chunks(WRITTEN_AT_ONCE).enumerate() {
+    for (at, part) in regions.chunks(SERIALIZE_BATCH_SIZE).enumerate() {
         for (nth, info) in part.iter().enumerate() {
             if 0 < at + nth {
                 body.push(b',');
@@ -202,7 +203,7 @@ fn value(query: &str, name: &str) -> Vec<u8> {
 
 /// Decodes a key from a URL. The key is hex-decoded if the query has `format=hex`, and is otherwise
 /// used unchanged.
-fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, Refused> {
+fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, ApiError> {
     match value(query, "format").as_slice() {
         b"hex" => from_hex(&String::from_utf8_lossy(&key)),
         _ => Ok(key.into()),
@@ -213,9 +214,9 @@ fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, Refused> {
 ///
 /// # Errors
 /// Returns 400 Bad Request if `text` is not valid hex.
-pub(super) fn from_hex(text: &str) -> Result<Bytes, Refused> {
+pub(super) fn from_hex(text: &str) -> Result<Bytes, ApiError> {
     let key = typed::bytes::from_hex(text).map(Bytes::from);
-    key.ok_or_else(|| Refused::bad_request(format!("invalid hex key: {text}")))
+    key.ok_or_else(|| ApiError::bad_request(format!("invalid hex key: {text}")))
 }
 
 #[cfg(test)]
@@ -225,9 +226,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn others_have_their_turn_while_many_regions_are_written_out() {
-        let turns = Arc::<AtomicUsize>::default();
-        let counted = Arc::clone(&turns);
+    async fn serializing_many_regions_yields_to_other_tasks() {
+        let polls = Arc::<AtomicUsize>::default();
+        let counted = Arc::clone(&polls);
         let other = tokio::spawn(async move {
             loop {
                 counted.fetch_add(1, Ordering::Relaxed);
@@ -235,9 +236,9 @@ mod tests {
             }
         });
         let region = Arc::new(RegionInfo::default());
-        let regions = vec![region; 10 * WRITTEN_AT_ONCE + 1];
+        let regions = vec![region; 10 * SERIALIZE_BATCH_SIZE + 1];
         let (_, body) = list(&regions).await;
-        assert!(10 <= turns.load(Ordering::Relaxed));
+        assert!(10 <= polls.load(Ordering::Relaxed));
         other.abort();
         let listed: Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(listed["count"], regions.len());
@@ -246,9 +247,9 @@ mod tests {
     }
 
     #[test]
-    fn keys_look_like_pds() {
+    fn key_encoding_matches_pd() {
         assert_eq!(hex(b"r\x00\xff"), "7200FF");
-        let key = |key: &[u8], query| stored_key(key.to_vec(), query).map_err(|refused| refused.1);
+        let key = |key: &[u8], query| stored_key(key.to_vec(), query).map_err(|error| error.1);
         assert_eq!(key(b"7200fF", "limit=1&format=hex").as_deref(), Ok(&b"r\x00\xff"[..]));
         assert_eq!(key(b"\xff", "format=").as_deref(), Ok(&b"\xff"[..]));
         assert!(key(b"7x", "format=hex").is_err());

@@ -9,10 +9,10 @@ use axum::{
     extract::{RawQuery, State},
 };
 use config::{Section, change_placement, placement_to_json};
-use scheduler::{Answer as CoreResponse, ClusterConfig, LogPosition, Scheduler};
+use scheduler::{ClusterConfig, LogPosition, Response as CoreResponse, Scheduler};
 use serde_json::{Map, Value, json};
 
-use super::{Answer, Refused, ask, done, object};
+use super::{ApiError, ApiResult, call_core, parse_object, success};
 use crate::service::pd::PdService;
 
 const MAX_REPLICAS: &str = "max-replicas";
@@ -21,7 +21,7 @@ const MAX_REPLICAS: &str = "max-replicas";
 const REPLICATION: [&str; 3] = [MAX_REPLICAS, "location-labels", "isolation-level"];
 
 /// Returns all settings, grouped by section.
-pub(super) async fn all(State(pd): State<PdService>) -> Answer {
+pub(super) async fn all(State(pd): State<PdService>) -> ApiResult {
     let Json(schedule) = schedule(State(pd.clone())).await?;
     let Json(replication) = replication(State(pd)).await?;
     Ok(Json(json!({ "schedule": schedule, "replication": replication })))
@@ -32,19 +32,20 @@ pub(super) async fn change_any(
     State(pd): State<PdService>,
     RawQuery(query): RawQuery,
     body: String,
-) -> Answer {
+) -> ApiResult {
     if query.is_some_and(|query| query.contains("ttlSecond=")) {
-        let why = "temporary settings (ttlSecond) are not supported: change the setting and revert it later";
-        return Err(Refused::bad_request(why));
+        let why = "temporary settings (ttlSecond) are not supported: change the setting and revert it \
+             later";
+        return Err(ApiError::bad_request(why));
     }
     let (mut schedule, mut replication) = (Map::new(), Map::new());
-    for (name, value) in object(&body)? {
+    for (name, value) in parse_object(&body)? {
         let (section, key) = name.split_once('.').unwrap_or(("", &name));
         let to = match section {
             "replication" => &mut replication,
             "" if REPLICATION.contains(&key) => &mut replication,
             "" | "schedule" => &mut schedule,
-            _ => return Err(Refused::bad_request(format!("config item {name} not found"))),
+            _ => return Err(ApiError::bad_request(format!("config item {name} not found"))),
         };
         to.insert(key.to_owned(), value);
     }
@@ -54,12 +55,12 @@ pub(super) async fn change_any(
     if !replication.is_empty() {
         put_replication(&pd, replication).await?;
     }
-    done("The config is updated.")
+    success("The config is updated.")
 }
 
 /// Returns the `schedule` section.
-pub(super) async fn schedule(State(pd): State<PdService>) -> Answer {
-    let shown = ask(&pd, |scheduler, _| {
+pub(super) async fn schedule(State(pd): State<PdService>) -> ApiResult {
+    let shown = call_core(&pd, |scheduler, _| {
         let value = placement_to_json(scheduler.schedule_config(), Section::Schedule);
         Ok(CoreResponse { value, after: LogPosition::default() })
     });
@@ -67,14 +68,14 @@ pub(super) async fn schedule(State(pd): State<PdService>) -> Answer {
 }
 
 /// Updates the `schedule` section.
-pub(super) async fn change_schedule(State(pd): State<PdService>, body: String) -> Answer {
-    put_schedule(&pd, object(&body)?).await?;
-    done("The config is updated.")
+pub(super) async fn change_schedule(State(pd): State<PdService>, body: String) -> ApiResult {
+    put_schedule(&pd, parse_object(&body)?).await?;
+    success("The config is updated.")
 }
 
 /// Returns the `replication` section.
-pub(super) async fn replication(State(pd): State<PdService>) -> Answer {
-    let shown = ask(&pd, |scheduler, _| {
+pub(super) async fn replication(State(pd): State<PdService>) -> ApiResult {
+    let shown = call_core(&pd, |scheduler, _| {
         let CoreResponse { value, after } = scheduler.cluster_config()?;
         let mut shown = placement_to_json(scheduler.schedule_config(), Section::Replication);
         shown.insert(MAX_REPLICAS, json!(value.max_peer_count));
@@ -84,17 +85,17 @@ pub(super) async fn replication(State(pd): State<PdService>) -> Answer {
 }
 
 /// Updates the `replication` section.
-pub(super) async fn change_replication(State(pd): State<PdService>, body: String) -> Answer {
-    put_replication(&pd, object(&body)?).await?;
-    done("The config is updated.")
+pub(super) async fn change_replication(State(pd): State<PdService>, body: String) -> ApiResult {
+    put_replication(&pd, parse_object(&body)?).await?;
+    success("The config is updated.")
 }
 
-async fn put_schedule(pd: &PdService, values: Map<String, Value>) -> Result<(), Refused> {
-    let changed = ask(pd, move |scheduler, _| Ok(put(scheduler, Section::Schedule, &values)));
-    changed.await?.map_err(Refused::bad_request)
+async fn put_schedule(pd: &PdService, values: Map<String, Value>) -> Result<(), ApiError> {
+    let changed = call_core(pd, move |scheduler, _| Ok(put(scheduler, Section::Schedule, &values)));
+    changed.await?.map_err(ApiError::bad_request)
 }
 
-async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Result<(), Refused> {
+async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Result<(), ApiError> {
     // pd-ctl sends every value as a string.
     let number = values.remove(MAX_REPLICAS).map(|value| match value {
         Value::String(text) => text.parse().ok(),
@@ -103,11 +104,11 @@ async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Resu
     let max_peer_count = match number {
         Some(None) => {
             let why = format!("invalid {MAX_REPLICAS}: expected a non-negative integer");
-            return Err(Refused::bad_request(why));
+            return Err(ApiError::bad_request(why));
         }
         number => number.flatten(),
     };
-    let changed = ask(pd, move |scheduler, _| {
+    let changed = call_core(pd, move |scheduler, _| {
         // Validate everything before persisting anything, so that the update is atomic.
         let mut trial = scheduler.schedule_config().clone();
         if let Err(why) = change_placement(&mut trial, Section::Replication, &values) {
@@ -122,7 +123,7 @@ async fn put_replication(pd: &PdService, mut values: Map<String, Value>) -> Resu
         let CoreResponse { value, after } = put(scheduler, Section::Replication, &values);
         Ok(CoreResponse { value, after: after.max(configured) })
     });
-    changed.await?.map_err(Refused::bad_request)
+    changed.await?.map_err(ApiError::bad_request)
 }
 
 /// Applies and persists the settings of one section. Changes nothing if any value is invalid.
@@ -133,9 +134,9 @@ fn put(
 ) -> CoreResponse<Result<(), String>> {
     let mut schedule = scheduler.schedule_config().clone();
     match change_placement(&mut schedule, section, values) {
-        Ok(texts) => {
+        Ok(settings) => {
             scheduler.set_schedule_config(schedule);
-            let CoreResponse { value, after } = scheduler.put_settings(texts);
+            let CoreResponse { value, after } = scheduler.put_settings(settings);
             CoreResponse { value: Ok(value), after }
         }
         Err(why) => CoreResponse { value: Err(why), after: LogPosition::default() },

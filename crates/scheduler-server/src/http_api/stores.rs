@@ -10,39 +10,43 @@ use scheduler::{Now, ScheduleConfig, Scheduler, StoreFilter, StoreInfo, StoreSta
 use serde_json::{Value, json};
 use types::StoreId;
 
-use super::{Answer, Refused, ask, done};
+use super::{ApiError, ApiResult, call_core, success};
 use crate::service::pd::PdService;
 
 type Parameters = Query<Vec<(String, String)>>;
 
 /// Lists all stores except tombstones. With one or more `?state=N` parameters, lists the stores in
 /// those states instead.
-pub(super) async fn all(State(pd): State<PdService>, Query(parameters): Parameters) -> Answer {
-    let wanted: Vec<u8> = parameters
+pub(super) async fn all(State(pd): State<PdService>, Query(parameters): Parameters) -> ApiResult {
+    let states: Vec<u8> = parameters
         .iter()
         .filter(|(name, _)| name == "state")
-        .map(|(_, value)| value.parse().map_err(|_| Refused::bad_request("invalid state: expected a numeric store state")))
+        .map(|(_, value)| {
+            value
+                .parse()
+                .map_err(|_| ApiError::bad_request("invalid state: expected a numeric store state"))
+        })
         .collect::<Result<_, _>>()?;
-    let filter = if wanted.is_empty() { StoreFilter::ExceptTombstone } else { StoreFilter::All };
-    let stores = ask(&pd, move |scheduler, now| {
+    let filter = if states.is_empty() { StoreFilter::ExceptTombstone } else { StoreFilter::All };
+    let stores = call_core(&pd, move |scheduler, now| {
         let stores = scheduler.all_stores(filter)?;
         let shown = stores
             .value
             .iter()
-            .filter(|info| wanted.is_empty() || wanted.contains(&info.store.state.to_byte()));
+            .filter(|info| states.is_empty() || states.contains(&info.store.state.to_byte()));
         let value: Vec<Value> = shown.map(|info| store_json(scheduler, info, now)).collect();
-        Ok(scheduler::Answer { value, after: stores.after })
+        Ok(scheduler::Response { value, after: stores.after })
     });
     let stores = stores.await?;
     Ok(Json(json!({ "count": stores.len(), "stores": stores })))
 }
 
 /// Returns one store, even if it is a tombstone.
-pub(super) async fn one(State(pd): State<PdService>, Path(id): Path<u64>) -> Answer {
-    let store = ask(&pd, move |scheduler, now| {
+pub(super) async fn one(State(pd): State<PdService>, Path(id): Path<u64>) -> ApiResult {
+    let store = call_core(&pd, move |scheduler, now| {
         let store = scheduler.get_store(StoreId(id))?;
         let value = store_json(scheduler, &store.value, now);
-        Ok(scheduler::Answer { value, after: store.after })
+        Ok(scheduler::Response { value, after: store.after })
     });
     Ok(Json(store.await?))
 }
@@ -53,24 +57,24 @@ pub(super) async fn remove(
     State(pd): State<PdService>,
     Path(id): Path<u64>,
     Query(parameters): Parameters,
-) -> Answer {
-    send_away(&pd, StoreId(id), &parameters).await?;
-    done("The store is set as Offline.")
+) -> ApiResult {
+    decommission(&pd, StoreId(id), &parameters).await?;
+    success("The store is set as Offline.")
 }
 
-async fn send_away(
+async fn decommission(
     pd: &PdService,
     id: StoreId,
     parameters: &[(String, String)],
-) -> Result<(), Refused> {
+) -> Result<(), ApiError> {
     let is_forced = parameters.iter().any(|(name, value)| name == "force" && value != "false");
-    let sent = ask(pd, move |scheduler, _| {
+    let result = call_core(pd, move |scheduler, _| {
         if !is_forced {
             scheduler.check_removal(id)?;
         }
         scheduler.remove_store(id)
     });
-    sent.await
+    result.await
 }
 
 /// Sets a store's state. `?state=Offline` starts decommissioning the store, and `?state=Up` cancels
@@ -79,22 +83,22 @@ pub(super) async fn set_state(
     State(pd): State<PdService>,
     Path(id): Path<u64>,
     Query(parameters): Parameters,
-) -> Answer {
+) -> ApiResult {
     let state = parameters.iter().find(|(name, _)| name == "state");
     let state = state.map(|(_, state)| state.to_ascii_lowercase()).unwrap_or_default();
     let id = StoreId(id);
     match state.as_str() {
-        "up" => ask(&pd, move |scheduler, _| scheduler.restore_store(id)).await?,
-        "offline" => send_away(&pd, id, &parameters).await?,
-        _ => return Err(Refused::bad_request("state must be Up or Offline")),
+        "up" => call_core(&pd, move |scheduler, _| scheduler.restore_store(id)).await?,
+        "offline" => decommission(&pd, id, &parameters).await?,
+        _ => return Err(ApiError::bad_request("state must be Up or Offline")),
     }
-    done("The store's state is updated.")
+    success("The store's state is updated.")
 }
 
 /// Deletes the records of tombstone stores.
-pub(super) async fn forget_tombstones(State(pd): State<PdService>) -> Answer {
-    ask(&pd, |scheduler, _| scheduler.forget_tombstones()).await?;
-    done("Remove tombstone successfully.")
+pub(super) async fn remove_tombstones(State(pd): State<PdService>) -> ApiResult {
+    call_core(&pd, |scheduler, _| scheduler.purge_tombstones()).await?;
+    success("Remove tombstone successfully.")
 }
 
 fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
@@ -108,7 +112,8 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
         StoreState::Tombstone => (3, "Removed"),
     };
     let nanoseconds = |now: &Now| now.wall_ms.saturating_mul(1_000_000);
-    let silence = last_heartbeat.map(|heard| now.monotonic.saturating_sub(heard.monotonic));
+    let heartbeat_age =
+        last_heartbeat.map(|received| now.monotonic.saturating_sub(received.monotonic));
     let mut shown = json!({
         "store": {
             "id": store.id.0,
@@ -120,7 +125,7 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
             "start_timestamp": store.start_timestamp,
             "last_heartbeat": last_heartbeat.as_ref().map_or(0, nanoseconds),
             "state": store.state.to_byte(),
-            "state_name": state_name(store.state, silence, scheduler.schedule_config()),
+            "state_name": state_name(store.state, heartbeat_age, scheduler.schedule_config()),
             "node_state": node_state,
             "node_state_name": node_state_name,
         },
@@ -139,7 +144,7 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
             "is_busy": stats.is_busy,
         },
     });
-    if let Some(obstacle) = scheduler.removal_obstacle(store.id) {
+    if let Some(obstacle) = scheduler.decommission_blocker(store.id) {
         shown["status"]["removal_obstacle"] = obstacle.into();
     }
     shown
@@ -149,13 +154,13 @@ fn store_json(scheduler: &Scheduler, info: &StoreInfo, now: Now) -> Value {
 /// depending on the age of its last heartbeat.
 fn state_name(
     state: StoreState,
-    silence: Option<Duration>,
+    heartbeat_age: Option<Duration>,
     config: &ScheduleConfig,
 ) -> &'static str {
-    match silence {
+    match heartbeat_age {
         _ if state != StoreState::Up => state.name(),
-        Some(silence) if silence <= config.store_disconnect_time => "Up",
-        Some(silence) if config.max_store_down_time < silence => "Down",
+        Some(heartbeat_age) if heartbeat_age <= config.store_disconnect_time => "Up",
+        Some(heartbeat_age) if config.max_store_down_time < heartbeat_age => "Down",
         Some(_) | None => "Disconnected",
     }
 }
@@ -177,14 +182,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_look_like_pds() {
+    fn size_format_matches_pd() {
         assert_eq!(bytes(0), "0B");
         assert_eq!(bytes(1536), "1.5000KiB");
         assert_eq!(bytes(80 << 30), "80.0000GiB");
     }
 
     #[test]
-    fn a_store_that_is_not_heard_of_says_so() {
+    fn state_name_reflects_heartbeat_age() {
         let config = ScheduleConfig::default();
         let name = |state, seconds: Option<u64>| {
             state_name(state, seconds.map(Duration::from_secs), &config)

@@ -13,26 +13,26 @@ use axum::{
 use serde_json::{Map, Value, json};
 use types::StoreId;
 
-use super::{Answer, Refused, done, object};
+use super::{ApiError, ApiResult, parse_object, success};
 use crate::recovery::{Stage, quorum_loss::QuorumRecovery};
 
-pub(super) fn router(majorities: QuorumRecovery) -> Router {
+pub(super) fn router(recovery: QuorumRecovery) -> Router {
     Router::new()
         .route("/admin/unsafe/remove-failed-stores", post(begin))
         .route("/admin/unsafe/remove-failed-stores/show", get(show))
-        .with_state(majorities)
+        .with_state(recovery)
 }
 
 /// Starts unsafe recovery for the failed stores in the body, such as `{"stores": [4, 5]}`. The
 /// `timeout` field is ignored. Recovery runs until every recoverable region is available again.
-async fn begin(State(majorities): State<QuorumRecovery>, body: String) -> Answer {
-    majorities.begin(&stores(&object(&body)?)?).await?;
-    done("Request has been accepted.")
+async fn begin(State(recovery): State<QuorumRecovery>, body: String) -> ApiResult {
+    recovery.begin(&stores(&parse_object(&body)?)?).await?;
+    success("Request has been accepted.")
 }
 
 /// Returns the recovery stages so far.
-async fn show(State(majorities): State<QuorumRecovery>) -> Json<Value> {
-    let stages = majorities.progress().stages;
+async fn show(State(recovery): State<QuorumRecovery>) -> Json<Value> {
+    let stages = recovery.progress().stages;
     if stages.is_empty() {
         Json(json!([{ "info": "No on-going recovery." }]))
     } else {
@@ -40,13 +40,15 @@ async fn show(State(majorities): State<QuorumRecovery>) -> Json<Value> {
     }
 }
 
-fn stores(request: &Map<String, Value>) -> Result<Vec<StoreId>, Refused> {
+fn stores(request: &Map<String, Value>) -> Result<Vec<StoreId>, ApiError> {
     if request.get("auto-detect").and_then(Value::as_bool) == Some(true) {
-        return Err(Refused::bad_request("auto-detect is not supported: list the failed stores explicitly"));
+        return Err(ApiError::bad_request(
+            "auto-detect is not supported: list the failed stores explicitly",
+        ));
     }
     let stores = request.get("stores").and_then(Value::as_array);
     let ids = stores.and_then(|ids| ids.iter().map(|id| id.as_u64().map(StoreId)).collect());
-    ids.ok_or_else(|| Refused::bad_request("Store ids are invalid"))
+    ids.ok_or_else(|| ApiError::bad_request("Store ids are invalid"))
 }
 
 /// Converts a stage to PD's JSON format, omitting empty fields.
@@ -73,9 +75,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_and_answers_are_pds() {
+    fn request_and_response_formats_match_pd() {
         let read = |request: Value| {
-            stores(request.as_object().expect("request should be a JSON object")).map_err(|refused| refused.1)
+            stores(request.as_object().expect("request should be a JSON object"))
+                .map_err(|error| error.1)
         };
         assert_eq!(
             read(json!({ "stores": [4, 5], "timeout": 300 })),

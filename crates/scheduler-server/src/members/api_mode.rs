@@ -16,20 +16,20 @@ use rpc::{net::listen, process::Process};
 use scheduler::Error;
 use types::ApiMode;
 
-use super::Own;
+use super::LocalMember;
 
-impl Own {
+impl LocalMember {
     /// Returns true if all members let a store choose the API mode. Members with a configured mode
     /// and members running an older binary do not. Every running member has a stream to the leader,
     /// so the leader learns this from their hellos.
     fn may_choose_api_mode(&self) -> bool {
         let mut requiring = self.requiring_api_mode().clone();
-        let _ = self.scheduler.look(|core| requiring.retain(|id| !core.has_left(*id)));
+        let _ = self.scheduler.inspect(|core| requiring.retain(|id| !core.is_removed(*id)));
         self.api_source == ApiModeSource::Cluster && requiring.is_empty()
     }
 
     /// Records whether the sender of `hello` lets the first store choose the API mode.
-    pub(super) fn hear_api_source(&self, hello: &MemberHello) {
+    pub(super) fn record_api_source(&self, hello: &MemberHello) {
         if hello.adopts_api_mode {
             self.requiring_api_mode().remove(&hello.from)
         } else {
@@ -46,13 +46,13 @@ impl Own {
     ///
     /// # Errors
     /// Fails if this member is not the leader or has stopped.
-    pub(crate) async fn choose_api_mode(&self, wanted: ApiMode) -> Result<ApiMode, Error> {
+    pub(crate) async fn choose_api_mode(&self, requested: ApiMode) -> Result<ApiMode, Error> {
         let may_choose = self.may_choose_api_mode();
         let chosen = self.scheduler.run(move |scheduler, _| {
             if may_choose {
-                Ok(scheduler.choose_api_mode(wanted))
+                Ok(scheduler.choose_api_mode(requested))
             } else {
-                Ok(scheduler.api_mode_answer())
+                Ok(scheduler.api_mode_response())
             }
         });
         chosen.await
@@ -61,9 +61,9 @@ impl Own {
 
 /// Applies the cluster's API mode to the key prefixes of authorization roles, both immediately and
 /// whenever the mode changes.
-pub(crate) fn follow(own: &Own, process: &Process) -> impl Future<Output = ()> + use<> {
+pub(crate) fn follow(own: &LocalMember, process: &Process) -> impl Future<Output = ()> + use<> {
     let (mut modes, source) = (own.scheduler.api_modes(), own.api_source);
-    let rights = process.access.rights.clone();
+    let rights = process.access.authorizer.clone();
     let apply = move |mode| rights.iter().for_each(|rights| rights.set_api(mode));
     apply(*modes.borrow_and_update());
     let draining = listen::until_draining(process.phase());
@@ -76,7 +76,8 @@ pub(crate) fn follow(own: &Own, process: &Process) -> impl Future<Output = ()> +
             } else {
                 tracing::warn!(
                     %api,
-                    "the first store chose the API mode while this scheduler was offline; change or remove this scheduler's storage.api"
+                    "the first store chose the API mode while this scheduler was offline; change \
+                     or remove this scheduler's storage.api"
                 );
             }
         }

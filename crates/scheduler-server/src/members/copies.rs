@@ -24,7 +24,7 @@ const ADDRESS_FILE: &str = "ADDRESS";
 /// # Errors
 /// Fails if the same member is still running at the previously recorded address, or on an I/O
 /// error.
-pub(crate) async fn take_place(
+pub(crate) async fn claim_address(
     scheduler: &SchedulerHandle,
     fs: Arc<dyn Fs>,
     dir: &Path,
@@ -37,8 +37,10 @@ pub(crate) async fn take_place(
         path: path.to_owned(),
         source: Arc::new(source),
     };
-    let (reader, note) = (Arc::clone(&fs), path.clone());
-    let last = blocking(move || reader.read(&note).map_err(|error| failed("read", &note, error)));
+    let (reader, address_file) = (Arc::clone(&fs), path.clone());
+    let last = blocking(move || {
+        reader.read(&address_file).map_err(|error| failed("read", &address_file, error))
+    });
     let last = last.await?.unwrap_or_default();
     if last == address.as_bytes() {
         return Ok(());
@@ -46,20 +48,21 @@ pub(crate) async fn take_place(
     let last = String::from_utf8_lossy(&last);
     let own = (scheduler.cluster_id().0, scheduler.member_id());
     if !last.is_empty()
-        && let Some(there) = introduce(&last, security).await
-        && (there.cluster_id, there.member_id) == own
+        && let Some(remote) = introduce(&last, security).await
+        && (remote.cluster_id, remote.member_id) == own
     {
         let message = format!(
-            "scheduler member {} is already running at {last}: this data directory is a copy of its data",
+            "scheduler member {} is already running at {last}: this data directory is a copy of \
+             its data",
             own.1
         );
-        let remedy =
-            "to move the member here, stop the running one first; to add a member, start with an empty data directory and --join";
+        let remedy = "to move the member here, stop the running one first; to add a member, start with an \
+             empty data directory and --join";
         return Err(StartError::new(Code::OutdatedData, message).with_remedy(remedy));
     }
     let address = address.to_owned();
-    let noted = move || {
+    let write_address = move || {
         fs.replace(&path, address.as_bytes()).map_err(|error| failed("write", &path, error))
     };
-    blocking(noted).await
+    blocking(write_address).await
 }

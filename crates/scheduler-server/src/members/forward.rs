@@ -10,7 +10,7 @@ use axum::{Json, response::IntoResponse};
 use futures_util::future::{BoxFuture, FutureExt};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
-use rpc::net::mux::pass_on;
+use rpc::net::mux::forward;
 use tonic::{Status, body::Body};
 use types::typed::address;
 
@@ -23,23 +23,23 @@ const FORWARDED_HOST: &str = "pd-forwarded-host";
 const REDIRECTOR: &str = "pd-redirector";
 
 /// HTTP paths under `/pd/api/v1` that any member serves locally.
-const OWN_PATHS: [&str; 6] = ["version", "status", "ping", "health", "members", "leader"];
+const LOCAL_PATHS: [&str; 6] = ["version", "status", "ping", "health", "members", "leader"];
 
 /// How long an HTTP request waits for a leader to be elected.
-const LEADERLESS_MAX: Duration = Duration::from_secs(3);
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
 
-type Answer = Response<Body>;
-type Answering = BoxFuture<'static, Result<Answer, Infallible>>;
+type HttpResponse = Response<Body>;
+type ResponseFuture = BoxFuture<'static, Result<HttpResponse, Infallible>>;
 
 /// Forwards requests to the leader. Clones share state.
 #[derive(Clone, Debug)]
-pub(crate) struct Forward {
+pub(crate) struct Forwarder {
     pd: PdService,
 }
 
-impl Forward {
-    pub(crate) fn new(pd: PdService) -> Forward {
-        Forward { pd }
+impl Forwarder {
+    pub(crate) fn new(pd: PdService) -> Forwarder {
+        Forwarder { pd }
     }
 
     /// Forwards a gRPC call that names another member, and returns the future response. The call is
@@ -54,26 +54,28 @@ impl Forward {
     pub(crate) fn call(
         &self,
         mut request: Request<Incoming>,
-    ) -> Result<Answering, Request<Incoming>> {
+    ) -> Result<ResponseFuture, Request<Incoming>> {
         let Some(host) = request.headers().get(FORWARDED_HOST) else { return Err(request) };
         // The URL has whichever scheme the client connected with (see `service/urls.rs`).
         let host = host.to_str().ok().and_then(|url| address::host_port_with_tls(url).ok());
-        let is = |member: &Member| host == Some(member.client_address.as_str());
-        if is(self.pd.member()) {
+        let is_target = |member: &Member| host == Some(member.client_address.as_str());
+        if is_target(self.pd.member()) {
             return Err(request);
         }
-        let leader = self.pd.members().ok().and_then(|(_, leader)| leader).filter(is);
+        let leader = self.pd.members().ok().and_then(|(_, leader)| leader).filter(is_target);
         let Some(leader) = leader else {
-            let status = Status::invalid_argument("cannot forward the call: the target member is not leader");
+            let status = Status::invalid_argument(
+                "cannot forward the call: the target member is not leader",
+            );
             return Ok(std::future::ready(Ok(status.into_http())).boxed());
         };
         request.headers_mut().remove(FORWARDED_HOST);
         let forward = self.clone();
-        let answer = async move {
-            let answer = forward.pass_on(&leader, request).await;
-            Ok(answer.unwrap_or_else(|why| Status::unavailable(why).into_http()))
+        let response = async move {
+            let response = forward.send_to_leader(&leader, request).await;
+            Ok(response.unwrap_or_else(|why| Status::unavailable(why).into_http()))
         };
-        Ok(answer.boxed())
+        Ok(response.boxed())
     }
 
     /// Forwards an HTTP request that only the leader can serve, and returns the future response.
@@ -87,19 +89,21 @@ impl Forward {
     pub(crate) fn http(
         &self,
         mut request: Request<Incoming>,
-    ) -> Result<Answering, Request<Incoming>> {
+    ) -> Result<ResponseFuture, Request<Incoming>> {
         let path = request.uri().path().strip_prefix("/pd/api/");
-        let is_own_path = |path: &str| OWN_PATHS.contains(&path.trim_end_matches('/'));
-        let is_own = path.is_none_or(|path| path.strip_prefix("v1/").is_some_and(is_own_path))
+        let is_local_path = |path: &str| LOCAL_PATHS.contains(&path.trim_end_matches('/'));
+        let is_local = path.is_none_or(|path| path.strip_prefix("v1/").is_some_and(is_local_path))
             || request.headers().contains_key(ALLOW_FOLLOWER);
-        if is_own || self.pd.scheduler().check_leads().is_ok() {
+        if is_local || self.pd.scheduler().check_leader().is_ok() {
             return Err(request);
         }
         if request.headers().contains_key(REDIRECTOR) {
             let why = "redirect to not leader";
-            return Ok(
-                std::future::ready(Ok(refusal(StatusCode::INTERNAL_SERVER_ERROR, why))).boxed()
-            );
+            return Ok(std::future::ready(Ok(error_response(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                why,
+            )))
+            .boxed());
         }
         let name = HeaderValue::try_from(&self.pd.member().name);
         let name = name.unwrap_or(HeaderValue::from_static("tinykv"));
@@ -109,22 +113,26 @@ impl Forward {
             request.headers_mut().remove(name);
         }
         let forward = self.clone();
-        let answer = async move {
-            let answer = match forward.pd.members_within(LEADERLESS_MAX).await {
-                Ok((_, Some(leader))) => forward.pass_on(&leader, request).await,
+        let response = async move {
+            let response = match forward.pd.members_within(LEADER_WAIT_MAX).await {
+                Ok((_, Some(leader))) => forward.send_to_leader(&leader, request).await,
                 _ => Err("no leader".to_owned()),
             };
-            Ok(answer.unwrap_or_else(|why| refusal(StatusCode::SERVICE_UNAVAILABLE, &why)))
+            Ok(response.unwrap_or_else(|why| error_response(StatusCode::SERVICE_UNAVAILABLE, &why)))
         };
-        Ok(answer.boxed())
+        Ok(response.boxed())
     }
 
-    async fn pass_on(&self, leader: &Member, request: Request<Incoming>) -> Result<Answer, String> {
-        let answer = pass_on(self.pd.channel(&leader.client_address)?, request).await;
-        answer.map_err(|why| format!("not leader, and forwarding to the leader failed: {why}"))
+    async fn send_to_leader(
+        &self,
+        leader: &Member,
+        request: Request<Incoming>,
+    ) -> Result<HttpResponse, String> {
+        let response = forward(self.pd.channel(&leader.client_address)?, request).await;
+        response.map_err(|why| format!("not leader, and forwarding to the leader failed: {why}"))
     }
 }
 
-fn refusal(code: StatusCode, why: &str) -> Answer {
+fn error_response(code: StatusCode, why: &str) -> HttpResponse {
     (code, Json(why)).into_response().map(Body::new)
 }

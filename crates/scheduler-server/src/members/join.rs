@@ -26,35 +26,38 @@ use types::{ApiMode, ClusterId, Code};
 use super::{DIAL_TIMEOUT, locate::with_resolved};
 
 /// Delay between attempts to find or join the cluster.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many times to retry a join that is rejected because a member is already registered at this
 /// address. The leader cannot tell that the old member lost its disk and restarted here until it
 /// has noticed that the old member is unresponsive.
-const ASKED_WHILE_KNOWN: usize = 25;
+const MEMBER_KNOWN_RETRIES_MAX: usize = 25;
 
 /// Timeout for one RPC.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The `Members` service of a process that has not joined a cluster yet.
 #[derive(Clone, Debug)]
-pub(crate) struct Newcomer {
-    first_members: Vec<String>,
+pub(crate) struct JoiningService {
+    initial_members: Vec<String>,
 }
 
-impl Newcomer {
-    pub(crate) fn new(config: &Config) -> Newcomer {
-        Newcomer { first_members: first_members(config).into_iter().collect() }
+impl JoiningService {
+    pub(crate) fn new(config: &Config) -> JoiningService {
+        JoiningService { initial_members: initial_members(config).into_iter().collect() }
     }
 }
 
-impl Members for Newcomer {
+impl Members for JoiningService {
     async fn introduce(
         &self,
         _: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceResponse>, Status> {
-        let first_members = self.first_members.clone();
-        Ok(Response::new(IntroduceResponse { first_members, ..IntroduceResponse::default() }))
+        let initial_members = self.initial_members.clone();
+        Ok(Response::new(IntroduceResponse {
+            first_members: initial_members,
+            ..IntroduceResponse::default()
+        }))
     }
 
     /// A former leader that has lost its disk receives its own join request until the other members
@@ -69,8 +72,8 @@ impl Members for Newcomer {
 ///
 /// # Errors
 /// Fails if `dir` cannot be read.
-pub(crate) fn must_begin(config: &Config, fs: &dyn Fs, dir: &Path) -> Result<bool, StartError> {
-    let others = !config.scheduler.join.is_empty() || 1 < first_members(config).len();
+pub(crate) fn must_join(config: &Config, fs: &dyn Fs, dir: &Path) -> Result<bool, StartError> {
+    let others = !config.scheduler.join.is_empty() || 1 < initial_members(config).len();
     Ok(others && !scheduler::exists(fs, dir)?)
 }
 
@@ -80,7 +83,7 @@ pub(crate) fn must_begin(config: &Config, fs: &dyn Fs, dir: &Path) -> Result<boo
 ///
 /// # Errors
 /// Fails if the cluster rejects the join, or if the settings conflict with those of other members.
-pub(crate) async fn begin(
+pub(crate) async fn join_unless_bootstrapping(
     config: &Arc<Config>,
     fs: Arc<dyn Fs>,
     dir: &Path,
@@ -90,9 +93,9 @@ pub(crate) async fn begin(
 ) -> Result<(), StartError> {
     let mut known = config.scheduler.join.clone();
     if known.is_empty() {
-        match find_cluster(&first_members(config), address, security).await? {
-            Found::Nothing => return Ok(()),
-            Found::Cluster(members) => known = members,
+        match find_cluster(&initial_members(config), address, security).await? {
+            Discovery::Bootstrap => return Ok(()),
+            Discovery::Cluster(members) => known = members,
         }
     }
     let (cluster_id, member_id, api_mode) =
@@ -103,68 +106,71 @@ pub(crate) async fn begin(
     Ok(())
 }
 
-fn first_members(config: &Config) -> BTreeSet<String> {
+fn initial_members(config: &Config) -> BTreeSet<String> {
     config.scheduler.initial_cluster.iter().cloned().collect()
 }
 
 /// The result of probing the initial members.
-enum Found {
+enum Discovery {
     /// The members at these addresses already belong to a cluster.
     Cluster(Vec<String>),
     /// No cluster was found, and this process should bootstrap one.
-    Nothing,
+    Bootstrap,
 }
 
 async fn find_cluster(
-    first: &BTreeSet<String>,
+    initial: &BTreeSet<String>,
     own: &str,
     security: &Security,
-) -> Result<Found, StartError> {
+) -> Result<Discovery, StartError> {
     let invalid = |why: String| StartError::new(Code::InvalidSetting, why);
-    if !first.contains(own) {
-        let all = Vec::from_iter(first.iter().map(String::as_str)).join(",");
+    if !initial.contains(own) {
+        let all = Vec::from_iter(initial.iter().map(String::as_str)).join(",");
         return Err(invalid(format!(
             "this scheduler's address {own} is not in scheduler.initial-cluster ({all})"
         )));
     }
     loop {
-        let others: Vec<&String> = first.iter().filter(|other| *other != own).collect();
-        let asked =
+        let others: Vec<&String> = initial.iter().filter(|other| *other != own).collect();
+        let probes =
             others.iter().map(|other| async move { (*other, introduce(other, security).await) });
-        let (mut members, mut newcomers) = (Vec::new(), 1);
-        for (other, answer) in join_all(asked).await {
-            match answer {
-                Some(answer) if answer.cluster_id != 0 => members.push(other.clone()),
-                Some(answer) if answer.first_members.iter().ne(first) => {
-                    let theirs = answer.first_members.join(",");
+        let (mut members, mut uninitialized) = (Vec::new(), 1);
+        for (other, response) in join_all(probes).await {
+            match response {
+                Some(response) if response.cluster_id != 0 => members.push(other.clone()),
+                Some(response) if response.first_members.iter().ne(initial) => {
+                    let theirs = response.first_members.join(",");
                     return Err(invalid(format!(
-                        "scheduler.initial-cluster mismatch: the scheduler at {other} is configured with {theirs}"
+                        "scheduler.initial-cluster mismatch: the scheduler at {other} is \
+                         configured with {theirs}"
                     )));
                 }
-                Some(_) => newcomers += 1,
+                Some(_) => uninitialized += 1,
                 None => {}
             }
         }
         if !members.is_empty() {
-            return Ok(Found::Cluster(members));
+            return Ok(Discovery::Cluster(members));
         }
-        if first.first().is_some_and(|first| first == own) && first.len() < 2 * newcomers {
-            return Ok(Found::Nothing);
+        if initial.first().is_some_and(|initial| initial == own)
+            && initial.len() < 2 * uninitialized
+        {
+            return Ok(Discovery::Bootstrap);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Asks the process at `address` for its cluster and member IDs. Returns `None` if it does not
 /// respond.
 pub(crate) async fn introduce(address: &str, security: &Security) -> Option<IntroduceResponse> {
-    let asked = async {
-        let way = client::dial::Way::to(address, DIAL_TIMEOUT, security).ok()?;
-        let channel = way.connect().await.ok()?;
-        let answer = MembersClient::new(channel).introduce(IntroduceRequest {}).await;
-        answer.ok().map(Response::into_inner)
+    let probe = async {
+        let endpoint = client::dial::Dialer::to(address, DIAL_TIMEOUT, security).ok()?;
+        let channel = endpoint.connect().await.ok()?;
+        let response = MembersClient::new(channel).introduce(IntroduceRequest {}).await;
+        response.ok().map(Response::into_inner)
     };
-    tokio::time::timeout(TIMEOUT, asked).await.ok()?
+    tokio::time::timeout(TIMEOUT, probe).await.ok()?
 }
 
 /// Asks the known members to add this process, retrying until the join succeeds or fails
@@ -183,48 +189,53 @@ async fn join(
     } else {
         config.node.name.clone()
     };
-    let (mut said, mut known_for, mut api_mode) = (None, 0, config.storage.api);
+    let (mut last_logged, mut member_known_retries, mut api_mode) = (None, 0, config.storage.api);
     loop {
         // Resolve on every attempt, because DNS records may have changed.
         let known = with_resolved(known).await;
         let members =
-            Scheduler::with_security(known, TIMEOUT, security.clone()).map_err(refused)?;
-        let taken = members.take_in(TakeInRequest {
+            Scheduler::with_security(known, TIMEOUT, security.clone()).map_err(to_start_error)?;
+        let added = members.add_member(TakeInRequest {
             cluster_id: 0,
             name: name.clone(),
             address: address.to_owned(),
             api_mode: convert::api_mode_to_proto(api_mode).into(),
         });
-        match taken.await {
-            Ok(taken) => return Ok((members.cluster_id(), taken.member_id, api_mode)),
-            Err(error) if is_passing(error.code()) => {
+        match added.await {
+            Ok(added) => return Ok((members.cluster_id(), added.member_id, api_mode)),
+            Err(error) if is_retryable(error.code()) => {
                 let why = error.to_string();
-                if said.as_ref() != Some(&why) {
+                if last_logged.as_ref() != Some(&why) {
                     tracing::info!(why, "waiting to join the scheduler group");
-                    said = Some(why);
+                    last_logged = Some(why);
                 }
             }
-            Err(error) if error.code() == Code::MemberKnown && known_for < ASKED_WHILE_KNOWN => {
-                known_for += 1;
+            Err(error)
+                if error.code() == Code::MemberKnown
+                    && member_known_retries < MEMBER_KNOWN_RETRIES_MAX =>
+            {
+                member_known_retries += 1;
             }
             Err(error) if error.code() == Code::ApiVersionMismatch => {
                 if api_source != ApiModeSource::Cluster {
-                    let remedy = "remove storage.api from this scheduler's settings so that it adopts the cluster's API mode";
-                    return Err(refused(error).with_remedy(remedy));
+                    let remedy = "remove storage.api from this scheduler's settings so that it adopts the \
+                         cluster's API mode";
+                    return Err(to_start_error(error).with_remedy(remedy));
                 }
                 // If this call fails, the next join attempt is rejected too and fetches the mode
                 // again.
                 if let Ok(state) = members.get_cluster_state().await {
-                    api_mode = convert::api_mode(state.api_mode).ok_or_else(|| refused(error))?;
+                    api_mode =
+                        convert::api_mode(state.api_mode).ok_or_else(|| to_start_error(error))?;
                 }
             }
-            Err(error) => return Err(refused(error)),
+            Err(error) => return Err(to_start_error(error)),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-fn refused(error: client::Error) -> StartError {
+fn to_start_error(error: client::Error) -> StartError {
     match error {
         client::Error::Scheduler { code, message } => StartError::new(code, message),
         other => StartError::new(other.code(), other.to_string()),
@@ -233,6 +244,6 @@ fn refused(error: client::Error) -> StartError {
 
 /// Returns true if the join should be retried, because the group is still starting or temporarily
 /// has no leader.
-fn is_passing(code: Code) -> bool {
+fn is_retryable(code: Code) -> bool {
     matches!(code, Code::SchedulerUnreachable | Code::SchedulerFollows | Code::ServerIsBusy)
 }

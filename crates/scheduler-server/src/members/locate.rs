@@ -16,14 +16,14 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use rpc::{net::listen, process::Process};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{DIAL_TIMEOUT, Own, join::introduce};
+use super::{DIAL_TIMEOUT, LocalMember, join::introduce};
 
 /// Interval between searches while the group has no leader.
-const PAUSE: Duration = Duration::from_millis(500);
+const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Interval between searches while the group has a leader. It is longer because the unreachable
 /// member is usually just down.
-const PAUSE_WITH_LEADER: Duration = Duration::from_secs(5);
+const SEARCH_INTERVAL_WITH_LEADER: Duration = Duration::from_secs(5);
 
 /// How long the group may be leaderless before a warning lists the unreachable members.
 const WARN_AFTER: Duration = Duration::from_secs(10);
@@ -40,18 +40,18 @@ pub(crate) fn seeds(config: &Config) -> Vec<String> {
 }
 
 /// Searches for unreachable members until the process drains.
-pub(crate) async fn run(own: Own, seeds: Vec<String>, process: Process) {
+pub(crate) async fn run(own: LocalMember, seeds: Vec<String>, process: Process) {
     tokio::select! {
         () = watch(&own, &seeds) => {}
         () = listen::until_draining(process.phase()) => {}
     }
 }
 
-async fn watch(own: &Own, seeds: &[String]) {
+async fn watch(own: &LocalMember, seeds: &[String]) {
     let mut leadership = own.scheduler.leadership();
     let mut warn_at = Some(Instant::now() + WARN_AFTER);
     loop {
-        sleep(PAUSE).await;
+        sleep(SEARCH_INTERVAL).await;
         let mut missing = own.take_unreachable();
         let has_leader = leadership.borrow().leader.is_some();
         if !missing.is_empty() || !has_leader {
@@ -59,15 +59,16 @@ async fn watch(own: &Own, seeds: &[String]) {
         }
         if has_leader {
             let leaderless = leadership.wait_for(|leadership| leadership.leader.is_none());
-            let _ = timeout(PAUSE_WITH_LEADER, leaderless).await;
+            let _ = timeout(SEARCH_INTERVAL_WITH_LEADER, leaderless).await;
             warn_at = Some(Instant::now() + WARN_AFTER);
         } else if !missing.is_empty() && warn_at.take_if(|at| *at <= Instant::now()).is_some() {
             let describe = |id| format!("{id} at {}", own.address_of(id).unwrap_or_default());
             let members = Vec::from_iter(missing.into_iter().map(describe)).join(", ");
             tracing::warn!(
                 members,
-                "no scheduler leader, and these members are unreachable: start them, or, if their addresses have changed, \
-                 restart this scheduler with the new addresses in scheduler.initial-cluster or scheduler.join"
+                "no scheduler leader, and these members are unreachable: start them, or, if their \
+                 addresses have changed, restart this scheduler with the new addresses in \
+                 scheduler.initial-cluster or scheduler.join"
             );
         }
     }
@@ -75,16 +76,16 @@ async fn watch(own: &Own, seeds: &[String]) {
 
 /// Probes every known address. Updates the routes to the `missing` members that respond, and
 /// removes those members from the set.
-async fn search(own: &Own, seeds: &[String], missing: &mut BTreeSet<u64>) {
-    let ask = async |address: String| {
+async fn search(own: &LocalMember, seeds: &[String], missing: &mut BTreeSet<u64>) {
+    let probe = async |address: String| {
         let response = introduce(&address, &own.security).await;
         (address, response)
     };
-    let mut asked = BTreeSet::from([own.address.clone()]);
+    let mut probed = BTreeSet::from([own.address.clone()]);
     let mut candidates = [own.addresses(), with_resolved(seeds).await].concat();
     let mut pending = FuturesUnordered::new();
     loop {
-        pending.extend(candidates.drain(..).filter(|new| asked.insert(new.clone())).map(&ask));
+        pending.extend(candidates.drain(..).filter(|new| probed.insert(new.clone())).map(&probe));
         let Some((address, response)) = pending.next().await else { return };
         let Some(response) = response else { continue };
         let member = response.member_id;
@@ -96,7 +97,7 @@ async fn search(own: &Own, seeds: &[String], missing: &mut BTreeSet<u64>) {
         let known = own.address_of(member);
         if (missing.remove(&member) || known.is_none()) && known.as_ref() != Some(&address) {
             tracing::info!(member, address, "found a scheduler member at a new address");
-            own.hear(member, &address);
+            own.record_address(member, &address);
         }
         candidates = response.member_addresses;
     }

@@ -30,13 +30,13 @@ use std::{
 use config::ApiModeSource;
 use proto::internal::MemberHello;
 use rpc::process::Process;
-use scheduler::{Carrier, SchedulerHandle};
+use scheduler::{SchedulerHandle, Transport};
 use tls::Security;
 use tokio::sync::mpsc;
 
-pub(crate) use forward::Forward;
+pub(crate) use forward::Forwarder;
 pub(crate) use receive::MembersService;
-pub(crate) use send::carry;
+pub(crate) use send::run_sender;
 
 /// Version of the protocol between members.
 const VERSION: u32 = 1;
@@ -46,7 +46,7 @@ const VERSION: u32 = 1;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Size of one snapshot chunk, in bytes.
-const STATE_PART_BYTES: usize = 512 << 10;
+const SNAPSHOT_CHUNK_BYTES: usize = 512 << 10;
 
 /// Timeout for connecting to a member. The leader treats the member as unreachable when it expires.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,9 +56,9 @@ pub(crate) type Queue = mpsc::Receiver<Vec<raft::Message>>;
 
 /// Creates the scheduler's send callback and the queue that it feeds. Messages are dropped when the
 /// queue is full.
-pub(crate) fn carrier() -> (Carrier, Queue) {
-    const WAITING_MAX: usize = 1024;
-    let (sender, queue) = mpsc::channel(WAITING_MAX);
+pub(crate) fn carrier() -> (Transport, Queue) {
+    const QUEUE_CAPACITY: usize = 1024;
+    let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
     let carrier = move |messages| {
         // Sending fails if the queue is full or the process is shutting down.
         let _ = sender.try_send(messages);
@@ -68,13 +68,13 @@ pub(crate) fn carrier() -> (Carrier, Queue) {
 
 /// The local member's identity and its routes to the other members. Clones share state.
 #[derive(Clone, Debug)]
-pub(crate) struct Own {
+pub(crate) struct LocalMember {
     scheduler: SchedulerHandle,
     address: String,
     security: Security,
     /// Addresses that members have advertised directly. A member that has just joined has no other
     /// route to the leader.
-    heard: Arc<Mutex<BTreeMap<u64, String>>>,
+    advertised: Arc<Mutex<BTreeMap<u64, String>>>,
     /// Members that have been unreachable since the last address search (see `locate.rs`).
     unreachable: Arc<Mutex<BTreeSet<u64>>>,
     api_source: ApiModeSource,
@@ -82,13 +82,17 @@ pub(crate) struct Own {
     requiring_api_mode: Arc<Mutex<BTreeSet<u64>>>,
 }
 
-impl Own {
-    pub(crate) fn new(scheduler: SchedulerHandle, address: String, process: &Process) -> Own {
-        Own {
+impl LocalMember {
+    pub(crate) fn new(
+        scheduler: SchedulerHandle,
+        address: String,
+        process: &Process,
+    ) -> LocalMember {
+        LocalMember {
             scheduler,
             address,
             security: process.access.security.clone(),
-            heard: Arc::default(),
+            advertised: Arc::default(),
             unreachable: Arc::default(),
             api_source: process.api_source,
             requiring_api_mode: Arc::default(),
@@ -112,16 +116,17 @@ impl Own {
         let known = |core: &scheduler::group::Replicated| {
             core.state().members().get(&member).map(|member| member.address.clone())
         };
-        let heard = self.heard().get(&member).cloned();
-        heard.or_else(|| self.scheduler.look(known).ok().flatten())
+        let advertised = self.advertised().get(&member).cloned();
+        advertised.or_else(|| self.scheduler.inspect(known).ok().flatten())
     }
 
     /// Returns the IDs of the other members. Includes members known only from their hellos, because
     /// a member that was removed before it received a snapshot has no member list.
     fn others(&self) -> Vec<u64> {
-        let mut others: BTreeSet<u64> = self.heard().keys().copied().collect();
-        let known =
-            self.scheduler.look(|core| core.state().members().keys().copied().collect::<Vec<_>>());
+        let mut others: BTreeSet<u64> = self.advertised().keys().copied().collect();
+        let known = self
+            .scheduler
+            .inspect(|core| core.state().members().keys().copied().collect::<Vec<_>>());
         others.extend(known.unwrap_or_default());
         others.remove(&self.scheduler.member_id());
         others.into_iter().collect()
@@ -130,8 +135,8 @@ impl Own {
     /// Returns all known member addresses. Advertised addresses come first because the replicated
     /// member list may be stale.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        let mut all: Vec<String> = self.heard().values().cloned().collect();
-        let known = self.scheduler.look(|core| {
+        let mut all: Vec<String> = self.advertised().values().cloned().collect();
+        let known = self.scheduler.inspect(|core| {
             let members = core.state().members().values();
             members.map(|member| member.address.clone()).collect::<Vec<_>>()
         });
@@ -144,18 +149,19 @@ impl Own {
 
     /// Records a member's current address. The replicated member list may not have it yet, and the
     /// group may need that member to form a quorum and update the list.
-    pub(crate) fn hear(&self, member: u64, address: &str) {
-        self.heard().insert(member, address.to_owned());
+    pub(crate) fn record_address(&self, member: u64, address: &str) {
+        self.advertised().insert(member, address.to_owned());
     }
 
     /// Drops an advertised address that could not be reached. Keeps it if the member list has no
     /// entry to fall back on, since the member may come back at the same address.
-    fn forget(&self, member: u64, address: &str) {
+    fn forget_address(&self, member: u64, address: &str) {
         let is_known =
             |core: &scheduler::group::Replicated| core.state().members().contains_key(&member);
-        if self.scheduler.look(is_known).unwrap_or_default() {
+        if self.scheduler.inspect(is_known).unwrap_or_default() {
             // A newer address may have arrived while the old one was being dialled.
-            self.heard().retain(|id, heard| (*id, heard.as_str()) != (member, address));
+            self.advertised()
+                .retain(|id, advertised| (*id, advertised.as_str()) != (member, address));
         }
     }
 
@@ -168,7 +174,7 @@ impl Own {
         std::mem::take(&mut self.unreachable.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    fn advertised(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
+        self.advertised.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

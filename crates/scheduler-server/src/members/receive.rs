@@ -16,42 +16,46 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use types::{Bytes, Code};
 
-use super::{Own, VERSION};
+use super::{LocalMember, VERSION};
 use crate::service::pd::status;
 
 /// Handles incoming `Members` RPCs. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct MembersService {
-    own: Own,
+    own: LocalMember,
     phase: watch::Receiver<Phase>,
 }
 
 impl MembersService {
-    pub(crate) fn new(own: Own, phase: watch::Receiver<Phase>) -> MembersService {
+    pub(crate) fn new(own: LocalMember, phase: watch::Receiver<Phase>) -> MembersService {
         MembersService { own, phase }
     }
 
     /// Checks that a stream comes from a member of this cluster and is addressed to this member,
     /// then records the sender's address.
-    fn greet(&self, hello: Option<MemberHello>) -> Result<MemberHello, Status> {
+    fn accept_hello(&self, hello: Option<MemberHello>) -> Result<MemberHello, Status> {
         let hello =
             hello.ok_or_else(|| Status::invalid_argument("stream does not start with a hello"))?;
         let scheduler = &self.own.scheduler;
-        let refuse = |why: String| Err(Status::failed_precondition(why));
+        let reject = |why: String| Err(Status::failed_precondition(why));
         if hello.version != VERSION {
-            return refuse(format!("unsupported member protocol version {}", hello.version));
+            return reject(format!("unsupported member protocol version {}", hello.version));
         }
         self.check_cluster(hello.cluster_id)?;
         if hello.to != scheduler.member_id() {
-            return refuse(format!("mismatch member id: this is member {}, but the stream is addressed to member {}", scheduler.member_id(), hello.to));
+            return reject(format!(
+                "mismatch member id: this is member {}, but the stream is addressed to member {}",
+                scheduler.member_id(),
+                hello.to
+            ));
         }
-        if scheduler.look(|member| member.has_left(hello.from)).map_err(status)? {
-            let gone = Error::MemberGone { id: hello.from };
-            return refuse(format!("{gone} [{}]", gone.code()));
+        if scheduler.inspect(|member| member.is_removed(hello.from)).map_err(status)? {
+            let gone = Error::MemberRemoved { id: hello.from };
+            return reject(format!("{gone} [{}]", gone.code()));
         }
-        self.own.hear(hello.from, &hello.address);
-        self.own.hear_api_source(&hello);
-        scheduler.hear_of_address(hello.from, &hello.address);
+        self.own.record_address(hello.from, &hello.address);
+        self.own.record_api_source(&hello);
+        scheduler.update_member_address(hello.from, &hello.address);
         Ok(hello)
     }
 
@@ -66,20 +70,21 @@ impl MembersService {
         }
     }
 
-    async fn take_messages(&self, mut batches: BoxStream<MemberBatch>) -> Result<(), Status> {
+    async fn receive_messages(&self, mut batches: BoxStream<MemberBatch>) -> Result<(), Status> {
         let mut sender = None;
         let mut leadership = self.own.scheduler.leadership();
         while let Some(batch) = batches.next().await {
             let MemberBatch { hello, messages } = batch?;
             let sender = match &sender {
                 Some(sender) => sender,
-                None => sender.insert(self.greet(hello)?),
+                None => sender.insert(self.accept_hello(hello)?),
             };
             // Only the leader records addresses, and this stream may have been opened before this
             // member was elected.
-            if leadership.has_changed().unwrap_or_default() && leadership.borrow_and_update().serves
+            if leadership.has_changed().unwrap_or_default()
+                && leadership.borrow_and_update().is_serving
             {
-                self.own.scheduler.hear_of_address(sender.from, &sender.address);
+                self.own.scheduler.update_member_address(sender.from, &sender.address);
             }
             for message in messages {
                 let message = raft_message::raft_from_wire(message).map_err(invalid)?;
@@ -91,11 +96,13 @@ impl MembersService {
 
     /// Reassembles a snapshot from its chunks, and delivers it to the scheduler once it is
     /// complete.
-    async fn take_state(&self, mut parts: BoxStream<StatePart>) -> Result<(), Status> {
+    async fn receive_snapshot(&self, mut parts: BoxStream<StatePart>) -> Result<(), Status> {
         let incomplete = || Status::data_loss("snapshot stream ended before the last chunk");
         let first = parts.next().await.ok_or_else(incomplete)??;
-        self.greet(first.hello)?;
-        let message = first.message.ok_or_else(|| Status::invalid_argument("first snapshot chunk has no Raft message"))?;
+        self.accept_hello(first.hello)?;
+        let message = first
+            .message
+            .ok_or_else(|| Status::invalid_argument("first snapshot chunk has no Raft message"))?;
         let (mut message, _) = raft_message::raft_from_wire(message).map_err(invalid)?;
         let (mut data, mut crc32c) = (Vec::new(), 0);
         loop {
@@ -110,7 +117,9 @@ impl MembersService {
             }
         }
         let MessageBody::Snapshot(snapshot) = &mut message.body else {
-            return Err(Status::invalid_argument("Raft message in the snapshot stream is not a snapshot"));
+            return Err(Status::invalid_argument(
+                "Raft message in the snapshot stream is not a snapshot",
+            ));
         };
         snapshot.data = Bytes::from(data);
         self.own.scheduler.receive(message);
@@ -128,7 +137,7 @@ impl Members for MembersService {
         request: Request<Streaming<MemberBatch>>,
     ) -> Result<Response<MemberDone>, Status> {
         let batches = listen::while_running(request.into_inner(), &self.phase);
-        self.take_messages(batches).await?;
+        self.receive_messages(batches).await?;
         Ok(Response::new(MemberDone {}))
     }
 
@@ -137,7 +146,7 @@ impl Members for MembersService {
         request: Request<Streaming<StatePart>>,
     ) -> Result<Response<MemberDone>, Status> {
         let parts = listen::while_running(request.into_inner(), &self.phase);
-        self.take_state(parts).await?;
+        self.receive_snapshot(parts).await?;
         Ok(Response::new(MemberDone {}))
     }
 
@@ -146,20 +155,20 @@ impl Members for MembersService {
         _: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceResponse>, Status> {
         let cluster_id = self.own.scheduler.cluster_id().0;
-        let learners = self.own.scheduler.look(|core| {
+        let learners = self.own.scheduler.inspect(|core| {
             let members = core.state().members().keys().copied();
             members.filter(|id| !core.voters().contains(id)).collect()
         });
         let learners = learners.map_err(status)?;
         let member_id = self.own.scheduler.member_id();
-        let answer = IntroduceResponse {
+        let response = IntroduceResponse {
             cluster_id,
             learners,
             member_id,
             member_addresses: self.own.addresses(),
             ..IntroduceResponse::default()
         };
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn take_in(
@@ -169,20 +178,21 @@ impl Members for MembersService {
         let TakeInRequest { cluster_id, name, address, api_mode } = request.into_inner();
         self.check_cluster(cluster_id)?;
         let scheduler = &self.own.scheduler;
-        let (wanted, mut mode) = (convert::api_mode(api_mode), scheduler.api_mode());
+        let (requested, mut mode) = (convert::api_mode(api_mode), scheduler.api_mode());
         // A joining member with a configured API mode can choose the cluster's mode, as the first
         // store can.
-        if let Some(wanted) = wanted.filter(|wanted| *wanted != mode) {
-            mode = self.own.choose_api_mode(wanted).await.map_err(status)?;
+        if let Some(requested) = requested.filter(|requested| *requested != mode) {
+            mode = self.own.choose_api_mode(requested).await.map_err(status)?;
         }
-        if wanted != Some(mode) {
+        if requested != Some(mode) {
             return Err(Status::unknown(format!(
-                "API mode mismatch: the cluster uses storage.api = \"{mode}\", and every scheduler must use the same mode [{}]",
+                "API mode mismatch: the cluster uses storage.api = \"{mode}\", and every \
+                 scheduler must use the same mode [{}]",
                 Code::ApiVersionMismatch
             )));
         }
-        let taken = scheduler.change(move |member, now| member.add_member(now, &name, &address));
-        let member = taken.await.map_err(status)?;
+        let added = scheduler.change(move |member, now| member.add_member(now, &name, &address));
+        let member = added.await.map_err(status)?;
         tracing::info!(member = member.id, member.address, "scheduler member added");
         Ok(Response::new(TakeInResponse { member_id: member.id }))
     }

@@ -16,11 +16,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, transport::Channel};
 use types::{Code, KeyRange};
 
-use super::{DIAL_TIMEOUT, Own, Queue, STATE_PART_BYTES};
+use super::{DIAL_TIMEOUT, LocalMember, Queue, SNAPSHOT_CHUNK_BYTES};
 
 /// Maximum number of messages queued for one member. Further messages are dropped, because a member
 /// this far behind is probably down.
-const WAITING_MAX: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 
 /// Maximum number of messages in one batch.
 const BATCH_MAX: usize = 64;
@@ -30,22 +30,22 @@ const BATCH_MAX: usize = 64;
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A member that has sent nothing for this long sends a hello to another member.
-const SILENCE: Duration = Duration::from_secs(2);
+const IDLE_HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Timeout for sending a snapshot.
-const STATE_TIMEOUT: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends queued messages until the process drains.
-pub(crate) async fn carry(mut queue: Queue, own: Own, process: Process) {
+pub(crate) async fn run_sender(mut queue: Queue, own: LocalMember, process: Process) {
     let mut streams = Streams {
         own,
         process: process.clone(),
-        outlets: BTreeMap::new(),
+        handles: BTreeMap::new(),
         tasks: JoinSet::new(),
-        has_spoken: true,
-        greeted: 0,
+        has_sent: true,
+        hellos_sent: 0,
     };
-    let mut silence = tokio::time::interval(SILENCE);
+    let mut hello_ticks = tokio::time::interval(IDLE_HELLO_INTERVAL);
     let mut draining = std::pin::pin!(listen::until_draining(process.phase()));
     loop {
         tokio::select! {
@@ -54,7 +54,7 @@ pub(crate) async fn carry(mut queue: Queue, own: Own, process: Process) {
                 None => return,
             },
             Some(_) = streams.tasks.join_next() => {}
-            _ = silence.tick() => streams.greet(),
+            _ = hello_ticks.tick() => streams.send_hello_if_idle(),
             () = &mut draining => return,
         }
     }
@@ -62,118 +62,122 @@ pub(crate) async fn carry(mut queue: Queue, own: Own, process: Process) {
 
 /// The sending side of a stream. HTTP/2 may keep the receiver of `messages` alive after the stream
 /// has ended, so only `task` shows whether the stream is still open.
-struct Outlet {
+struct StreamHandle {
     messages: mpsc::Sender<Message>,
     task: AbortHandle,
 }
 
 /// This member's outgoing streams.
 struct Streams {
-    own: Own,
+    own: LocalMember,
     process: Process,
-    outlets: BTreeMap<u64, Outlet>,
+    handles: BTreeMap<u64, StreamHandle>,
     tasks: JoinSet<()>,
     /// Whether a message was sent since the last idle check.
-    has_spoken: bool,
+    has_sent: bool,
     /// Number of idle hellos sent, used to pick the next recipient round-robin.
-    greeted: usize,
+    hellos_sent: usize,
 }
 
 impl Streams {
     /// Sends a hello to the next member if this member has been idle. A learner that was removed
     /// receives no more messages, so the rejected hello is how it finds out about its removal.
-    fn greet(&mut self) {
+    fn send_hello_if_idle(&mut self) {
         let others = self.own.others();
-        if std::mem::take(&mut self.has_spoken) || others.is_empty() {
+        if std::mem::take(&mut self.has_sent) || others.is_empty() {
             return;
         }
-        let to = others[self.greeted % others.len()];
-        self.greeted += 1;
+        let to = others[self.hellos_sent % others.len()];
+        self.hellos_sent += 1;
         let (own, process) = (self.own.clone(), self.process.clone());
         self.tasks.spawn(async move {
             let hello = MemberBatch { hello: Some(own.hello(to)), messages: Vec::new() };
-            let greeted = async { dial(&own, to).await?.messages(stream::iter([hello])).await };
-            if let Err(status) = greeted.await {
-                note(&own, &process, to, &status);
+            let request = async { dial(&own, to).await?.messages(stream::iter([hello])).await };
+            if let Err(status) = request.await {
+                handle_send_error(&own, &process, to, &status);
             }
         });
     }
 
     fn send(&mut self, message: Message) {
-        self.has_spoken = true;
+        self.has_sent = true;
         let to = message.to;
         if let MessageBody::Snapshot(_) = message.body {
             let (own, process) = (self.own.clone(), self.process.clone());
             self.tasks.spawn(async move {
-                let sent = tokio::time::timeout(STATE_TIMEOUT, send_state(&own, message)).await;
                 let sent =
-                    sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot send timed out")));
+                    tokio::time::timeout(SNAPSHOT_TIMEOUT, send_snapshot(&own, message)).await;
+                let sent = sent
+                    .unwrap_or_else(|_| Err(Status::deadline_exceeded("snapshot send timed out")));
                 if let Err(status) = &sent {
-                    note(&own, &process, to, status);
+                    handle_send_error(&own, &process, to, status);
                 }
-                own.scheduler.state_sent(to, sent.is_ok());
+                own.scheduler.report_snapshot(to, sent.is_ok());
             });
             return;
         }
-        let is_open = self.outlets.get(&to).is_some_and(|outlet| !outlet.task.is_finished());
+        let is_open = self.handles.get(&to).is_some_and(|outlet| !outlet.task.is_finished());
         if !is_open {
-            let (messages, waiting) = mpsc::channel(WAITING_MAX);
+            let (messages, queued) = mpsc::channel(QUEUE_CAPACITY);
             let (own, process) = (self.own.clone(), self.process.clone());
             let task = self.tasks.spawn(async move {
-                let ended = speak(&own, to, waiting).await;
-                note(&own, &process, to, &ended);
+                let ended = stream_messages(&own, to, queued).await;
+                handle_send_error(&own, &process, to, &ended);
                 own.scheduler.unreachable(to);
             });
-            self.outlets.insert(to, Outlet { messages, task });
+            self.handles.insert(to, StreamHandle { messages, task });
         }
         // Drop the message if the queue is full. Raft tolerates message loss.
-        let _ = self.outlets[&to].messages.try_send(message);
+        let _ = self.handles[&to].messages.try_send(message);
     }
 }
 
 /// Streams messages to a member until the stream ends, and returns the reason it ended.
-async fn speak(own: &Own, to: u64, waiting: mpsc::Receiver<Message>) -> Status {
+async fn stream_messages(own: &LocalMember, to: u64, queued: mpsc::Receiver<Message>) -> Status {
     let mut hello = Some(own.hello(to));
-    let batches = ReceiverStream::new(waiting).ready_chunks(BATCH_MAX).map(move |messages| {
+    let batches = ReceiverStream::new(queued).ready_chunks(BATCH_MAX).map(move |messages| {
         let messages = messages.into_iter();
         let messages = messages.map(|message| raft_message::raft_to_wire(message, KeyRange::all()));
         MemberBatch { hello: hello.take(), messages: messages.collect() }
     });
-    let spoken = async { dial(own, to).await?.messages(batches).await };
-    match spoken.await {
+    let request = async { dial(own, to).await?.messages(batches).await };
+    match request.await {
         Ok(_) => Status::unavailable("member closed the stream"),
         Err(status) => status,
     }
 }
 
-async fn dial(own: &Own, to: u64) -> Result<MembersClient<Channel>, Status> {
+async fn dial(own: &LocalMember, to: u64) -> Result<MembersClient<Channel>, Status> {
     let unavailable = |why: String| Status::unavailable(why);
     let address = own.address_of(to);
     let address =
         address.ok_or_else(|| unavailable(format!("no known address for member {to}")))?;
-    let way = dial::Way::to(&address, DIAL_TIMEOUT, &own.security);
-    let way = way.map_err(|error| unavailable(error.to_string()))?.with(|endpoint| {
+    let target = dial::Dialer::to(&address, DIAL_TIMEOUT, &own.security);
+    let target = target.map_err(|error| unavailable(error.to_string()))?.with(|endpoint| {
         endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_INTERVAL)
     });
-    let channel = way.connect().await.map_err(|error| {
-        own.forget(to, &address);
+    let channel = target.connect().await.map_err(|error| {
+        own.forget_address(to, &address);
         unavailable(dial::innermost(&error))
     })?;
     Ok(MembersClient::new(channel))
 }
 
 /// Sends a snapshot in chunks.
-async fn send_state(own: &Own, message: Message) -> Result<(), Status> {
+async fn send_snapshot(own: &LocalMember, message: Message) -> Result<(), Status> {
     let to = message.to;
     let mut client = dial(own, to).await?;
-    client.state(parts(own, message)).await?;
+    client.state(snapshot_chunks(own, message)).await?;
     tracing::info!(member = to, "sent scheduler snapshot to member");
     Ok(())
 }
 
 /// Splits a snapshot into chunks. The first chunk carries only the hello and the Raft message,
 /// without the data.
-fn parts(own: &Own, mut message: Message) -> impl Stream<Item = StatePart> + Send + 'static {
+fn snapshot_chunks(
+    own: &LocalMember,
+    mut message: Message,
+) -> impl Stream<Item = StatePart> + Send + 'static {
     let data = match &mut message.body {
         MessageBody::Snapshot(snapshot) => {
             let Snapshot { data, .. } = &mut **snapshot;
@@ -184,11 +188,11 @@ fn parts(own: &Own, mut message: Message) -> impl Stream<Item = StatePart> + Sen
     let hello = Some(own.hello(message.to));
     let message = Some(raft_message::raft_to_wire(message, KeyRange::all()));
     let first = StatePart { hello, message, ..StatePart::default() };
-    let rest = stream::unfold((data, 0, false), |(mut rest, crc32c, is_over)| async move {
-        if is_over {
+    let rest = stream::unfold((data, 0, false), |(mut rest, crc32c, is_done)| async move {
+        if is_done {
             return None;
         }
-        let data = rest.split_to(rest.len().min(STATE_PART_BYTES));
+        let data = rest.split_to(rest.len().min(SNAPSHOT_CHUNK_BYTES));
         let (crc32c, is_last) = (crc32c::crc32c_append(crc32c, &data), rest.is_empty());
         let part = StatePart { data, crc32c, is_last, ..StatePart::default() };
         Some((part, (rest, crc32c, is_last)))
@@ -198,11 +202,11 @@ fn parts(own: &Own, mut message: Message) -> impl Stream<Item = StatePart> + Sen
 
 /// Marks a member as unreachable and logs the reason. Stops the process if the error says that this
 /// member was removed.
-fn note(own: &Own, process: &Process, member: u64, status: &Status) {
+fn handle_send_error(own: &LocalMember, process: &Process, member: u64, status: &Status) {
     own.mark_unreachable(member);
-    let refusal = client::scheduler::refusal(status);
-    if refusal.code() == Code::MemberGone {
-        process.stop(StopCause { code: Code::MemberGone, message: refusal.to_string() });
+    let error = client::scheduler::status_to_error(status);
+    if error.code() == Code::MemberGone {
+        process.stop(StopCause { code: Code::MemberGone, message: error.to_string() });
     }
     tracing::debug!(member, problem = %status.message(), "failed to reach scheduler member");
 }

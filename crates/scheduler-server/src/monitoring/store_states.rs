@@ -7,7 +7,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use rpc::{net::listen, process::Process};
 use scheduler::{
-    Answer, Error, LogPosition, ScheduleConfig, SchedulerHandle, StoreFilter, StoreInfo, StoreState,
+    Error, LogPosition, Response, ScheduleConfig, SchedulerHandle, StoreFilter, StoreInfo,
+    StoreState,
 };
 use tokio::time::MissedTickBehavior;
 use types::StoreId;
@@ -17,99 +18,100 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A store's liveness, based on its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Presence {
-    There,
-    Silent,
+pub(crate) enum Liveness {
+    Connected,
+    Disconnected,
     /// Disconnected for long enough that its replicas are recreated on other stores.
     Down,
 }
 
 /// A change in a store's state or liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum News {
+enum StoreEvent {
     Joined,
-    Silent,
+    Disconnected,
     Down,
-    Back,
-    SentAway,
-    CalledBack,
-    Gone,
+    Reconnected,
+    Decommissioning,
+    DecommissionCancelled,
+    Removed,
 }
 
 /// The store states seen by the previous poll.
 #[derive(Debug, Default)]
-struct Watch {
+struct StoreWatcher {
     /// Time of the first poll, which reports no events. It also stands in for the last heartbeat of
     /// stores that have not sent one.
-    began: Option<Duration>,
-    stores: BTreeMap<StoreId, (StoreState, Presence)>,
+    started_at: Option<Duration>,
+    stores: BTreeMap<StoreId, (StoreState, Liveness)>,
 }
 
-impl Watch {
+impl StoreWatcher {
     /// Returns the changes since the previous poll.
-    fn look(
+    fn poll(
         &mut self,
         stores: &[StoreInfo],
         config: &ScheduleConfig,
         now: Duration,
-    ) -> Vec<(StoreId, News)> {
-        let is_first = self.began.is_none();
-        let began = *self.began.get_or_insert(now);
-        let mut news = Vec::new();
+    ) -> Vec<(StoreId, StoreEvent)> {
+        let is_first = self.started_at.is_none();
+        let started_at = *self.started_at.get_or_insert(now);
+        let mut events = Vec::new();
         for info in stores {
             let (id, state) = (info.store.id, info.store.state);
-            let presence = presence(info, config, began, now);
-            let before = self.stores.insert(id, (state, presence));
-            let Some((old_state, old_presence)) = before else {
-                news.extend(
-                    (!is_first && state != StoreState::Tombstone).then_some((id, News::Joined)),
+            let liveness = store_liveness(info, config, started_at, now);
+            let before = self.stores.insert(id, (state, liveness));
+            let Some((old_state, old_liveness)) = before else {
+                events.extend(
+                    (!is_first && state != StoreState::Tombstone)
+                        .then_some((id, StoreEvent::Joined)),
                 );
                 continue;
             };
-            news.extend(match (old_state, state) {
+            events.extend(match (old_state, state) {
                 (old, new) if old == new => None,
-                (_, StoreState::Up) => Some((id, News::CalledBack)),
-                (_, StoreState::Offline) => Some((id, News::SentAway)),
-                (_, StoreState::Tombstone) => Some((id, News::Gone)),
+                (_, StoreState::Up) => Some((id, StoreEvent::DecommissionCancelled)),
+                (_, StoreState::Offline) => Some((id, StoreEvent::Decommissioning)),
+                (_, StoreState::Tombstone) => Some((id, StoreEvent::Removed)),
             });
             // Tombstone stores are expected to stop sending heartbeats.
-            if old_presence != presence && state != StoreState::Tombstone {
-                news.push((
+            if old_liveness != liveness && state != StoreState::Tombstone {
+                events.push((
                     id,
-                    match presence {
-                        Presence::There => News::Back,
-                        Presence::Silent => News::Silent,
-                        Presence::Down => News::Down,
+                    match liveness {
+                        Liveness::Connected => StoreEvent::Reconnected,
+                        Liveness::Disconnected => StoreEvent::Disconnected,
+                        Liveness::Down => StoreEvent::Down,
                     },
                 ));
             }
         }
-        news
+        events
     }
 }
 
 /// Returns a store's liveness. If the store has sent no heartbeat, the time is measured from
 /// `started_at`, when the scheduler started.
-pub(crate) fn presence(
+pub(crate) fn store_liveness(
     info: &StoreInfo,
     config: &ScheduleConfig,
-    began: Duration,
+    started_at: Duration,
     now: Duration,
-) -> Presence {
-    let heard = info.last_heartbeat.map_or(began, |heard| heard.monotonic);
-    let silence = now.saturating_sub(heard);
-    if config.max_store_down_time < silence {
-        Presence::Down
-    } else if config.store_disconnect_time < silence || info.has_hung_up {
-        Presence::Silent
+) -> Liveness {
+    let received = info.last_heartbeat.map_or(started_at, |received| received.monotonic);
+    let heartbeat_age = now.saturating_sub(received);
+    if config.max_store_down_time < heartbeat_age {
+        Liveness::Down
+    } else if config.store_disconnect_time < heartbeat_age || info.is_stream_closed {
+        Liveness::Disconnected
     } else {
-        Presence::There
+        Liveness::Connected
     }
 }
 
 /// Logs store state changes until the process drains.
 pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
-    let mut watch = Watch::default();
+    let mut watch = StoreWatcher::default();
     // The first poll runs immediately, so stores that start along with the scheduler are logged as
     // joining.
     let mut ticks = tokio::time::interval(INTERVAL);
@@ -126,33 +128,37 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
                 Err(error) => return Err(error),
             };
             let config = scheduler.schedule_config().clone();
-            Ok(Answer { value: (stores, config, now.monotonic), after: LogPosition::default() })
+            Ok(Response { value: (stores, config, now.monotonic), after: LogPosition::default() })
         });
         // This member is not serving. Failures are reported elsewhere.
         let Ok((stores, config, now)) = seen.await else { continue };
-        for (id, news) in watch.look(&stores, &config, now) {
+        for (id, event) in watch.poll(&stores, &config, now) {
             if let Some(info) = stores.iter().find(|info| info.store.id == id) {
-                log(info, news);
+                log(info, event);
             }
         }
     }
 }
 
-fn log(info: &StoreInfo, news: News) {
+fn log(info: &StoreInfo, event: StoreEvent) {
     let (store, address, regions) = (info.store.id.0, &info.store.address, info.regions.regions);
-    match news {
-        News::Joined => tracing::info!(store, address, "store joined the cluster"),
-        News::Silent => tracing::warn!(store, address, regions, "store disconnected"),
-        News::Down => tracing::warn!(
+    match event {
+        StoreEvent::Joined => tracing::info!(store, address, "store joined the cluster"),
+        StoreEvent::Disconnected => tracing::warn!(store, address, regions, "store disconnected"),
+        StoreEvent::Down => tracing::warn!(
             store,
             address,
             regions,
             "store is down; recreating its replicas on other stores"
         ),
-        News::Back => tracing::info!(store, address, "store reconnected"),
-        News::SentAway => tracing::info!(store, address, regions, "store decommissioning started"),
-        News::CalledBack => tracing::info!(store, address, "store decommissioning cancelled"),
-        News::Gone => tracing::info!(store, address, "store removed from the cluster"),
+        StoreEvent::Reconnected => tracing::info!(store, address, "store reconnected"),
+        StoreEvent::Decommissioning => {
+            tracing::info!(store, address, regions, "store decommissioning started")
+        }
+        StoreEvent::DecommissionCancelled => {
+            tracing::info!(store, address, "store decommissioning cancelled")
+        }
+        StoreEvent::Removed => tracing::info!(store, address, "store removed from the cluster"),
     }
 }
 
@@ -162,35 +168,39 @@ mod tests {
 
     use super::*;
 
-    fn store(id: u64, state: StoreState, heard: Option<u64>) -> StoreInfo {
-        let heard = heard.map(|heard| Now { monotonic: Duration::from_secs(heard), wall_ms: 0 });
+    fn store(id: u64, state: StoreState, received: Option<u64>) -> StoreInfo {
+        let received =
+            received.map(|received| Now { monotonic: Duration::from_secs(received), wall_ms: 0 });
         let store = Store { id: StoreId(id), state, ..Store::default() };
-        StoreInfo { store, last_heartbeat: heard, ..StoreInfo::default() }
+        StoreInfo { store, last_heartbeat: received, ..StoreInfo::default() }
     }
 
     #[test]
-    fn every_change_is_told_once() {
+    fn reports_each_change_once() {
         use StoreState::{Offline, Tombstone, Up};
-        let (mut watch, config) = (Watch::default(), ScheduleConfig::default());
-        let mut look = |now, stores: &[StoreInfo]| {
-            let news = watch.look(stores, &config, Duration::from_secs(now));
+        let (mut watch, config) = (StoreWatcher::default(), ScheduleConfig::default());
+        let mut poll = |now, stores: &[StoreInfo]| {
+            let news = watch.poll(stores, &config, Duration::from_secs(now));
             news.into_iter().map(|(id, news)| (id.0, news)).collect::<Vec<_>>()
         };
         // A restarted scheduler knows its stores but has not received a heartbeat from them yet.
-        assert_eq!(look(100, &[store(1, Up, None)]), []);
-        assert_eq!(look(101, &[store(1, Up, None), store(2, Up, None)]), [(2, News::Joined)]);
-        assert_eq!(look(119, &[store(1, Up, None), store(2, Up, Some(110))]), []);
-        assert_eq!(look(121, &[store(1, Up, None), store(2, Up, Some(120))]), [(1, News::Silent)]);
-        assert_eq!(look(122, &[store(1, Up, None), store(2, Up, Some(120))]), []);
-        let hung_up = StoreInfo { has_hung_up: true, ..store(2, Up, Some(120)) };
+        assert_eq!(poll(100, &[store(1, Up, None)]), []);
+        assert_eq!(poll(101, &[store(1, Up, None), store(2, Up, None)]), [(2, StoreEvent::Joined)]);
+        assert_eq!(poll(119, &[store(1, Up, None), store(2, Up, Some(110))]), []);
         assert_eq!(
-            look(123, &[store(1, Up, Some(122)), hung_up]),
-            [(1, News::Back), (2, News::Silent)]
+            poll(121, &[store(1, Up, None), store(2, Up, Some(120))]),
+            [(1, StoreEvent::Disconnected)]
         );
-        let down = look(1_921, &[store(1, Offline, Some(1_920)), store(2, Up, Some(120))]);
-        assert_eq!(down, [(1, News::SentAway), (2, News::Down)]);
-        let gone = look(1_999, &[store(1, Tombstone, Some(1_920)), store(2, Up, Some(1_999))]);
-        assert_eq!(gone, [(1, News::Gone), (2, News::Back)]);
-        assert_eq!(look(3_000, &[store(1, Tombstone, None), store(2, Up, Some(2_999))]), []);
+        assert_eq!(poll(122, &[store(1, Up, None), store(2, Up, Some(120))]), []);
+        let hung_up = StoreInfo { is_stream_closed: true, ..store(2, Up, Some(120)) };
+        assert_eq!(
+            poll(123, &[store(1, Up, Some(122)), hung_up]),
+            [(1, StoreEvent::Reconnected), (2, StoreEvent::Disconnected)]
+        );
+        let down = poll(1_921, &[store(1, Offline, Some(1_920)), store(2, Up, Some(120))]);
+        assert_eq!(down, [(1, StoreEvent::Decommissioning), (2, StoreEvent::Down)]);
+        let gone = poll(1_999, &[store(1, Tombstone, Some(1_920)), store(2, Up, Some(1_999))]);
+        assert_eq!(gone, [(1, StoreEvent::Removed), (2, StoreEvent::Reconnected)]);
+        assert_eq!(poll(3_000, &[store(1, Tombstone, None), store(2, Up, Some(2_999))]), []);
     }
 }

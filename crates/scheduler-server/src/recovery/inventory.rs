@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use client::{dial, scheduler::refusal};
+use client::{dial, scheduler::status_to_error};
 use config::StartError;
 use proto::internal::{TakeInventoryRequest, store_recovery_client::StoreRecoveryClient};
 use rpc::convert::{inventory, store_from_proto};
@@ -13,7 +13,7 @@ use types::{ClusterId, Code};
 
 /// Connect timeout. It is short because a failed machine may drop connection attempts instead of
 /// rejecting them.
-const CONNECT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fetches the inventory of the store at `address`. If `cluster` is given, the store must belong to
 /// that cluster.
@@ -21,28 +21,29 @@ const CONNECT: Duration = Duration::from_secs(3);
 /// # Errors
 /// Fails if the store does not respond within `timeout`, if the process at `address` is not a
 /// store, or if the store belongs to another cluster.
-pub async fn ask_store(
+pub async fn fetch_inventory(
     address: &str,
     cluster: Option<ClusterId>,
     timeout: Duration,
     security: &Security,
 ) -> Result<Survivor, StartError> {
-    let asked = tokio::time::timeout(timeout, ask(address, cluster, timeout, security)).await;
-    let late = || StartError::new(Code::Timeout, format!("{address}: timed out after {timeout:?}"));
-    asked.unwrap_or_else(|_| Err(late()))
+    let result = tokio::time::timeout(timeout, fetch(address, cluster, timeout, security)).await;
+    let timed_out =
+        || StartError::new(Code::Timeout, format!("{address}: timed out after {timeout:?}"));
+    result.unwrap_or_else(|_| Err(timed_out()))
 }
 
-async fn ask(
+async fn fetch(
     address: &str,
     cluster: Option<ClusterId>,
     timeout: Duration,
     security: &Security,
 ) -> Result<Survivor, StartError> {
-    let way = dial::Way::to(address, timeout.min(CONNECT), security)
+    let endpoint = dial::Dialer::to(address, timeout.min(CONNECT_TIMEOUT), security)
         .map_err(|error| StartError::new(error.code(), error.to_string()))?;
-    let mut store = StoreRecoveryClient::new(way.connect_lazy());
+    let mut store = StoreRecoveryClient::new(endpoint.connect_lazy());
     let request = TakeInventoryRequest { cluster_id: cluster.map_or(0, |cluster| cluster.0) };
-    let failed = |status: Status| failed(address, &status);
+    let failed = |status: Status| store_error(address, &status);
     let mut parts = store.take_inventory(request).await.map_err(failed)?.into_inner();
     let head = parts.message().await.map_err(failed)?.and_then(|part| part.head);
     let found = head.and_then(|head| Some((inventory::from_head(&head)?, head.store?)));
@@ -57,11 +58,12 @@ async fn ask(
 }
 
 /// Converts the status of a failed store RPC into a `StartError`.
-pub(super) fn failed(address: &str, status: &Status) -> StartError {
-    match refusal(status).code() {
+pub(super) fn store_error(address: &str, status: &Status) -> StartError {
+    match status_to_error(status).code() {
         Code::Unsupported => {
             let message = format!("{address}: store runs a version that does not support recovery");
-            StartError::new(Code::Unsupported, message).with_remedy("restart the store with this version of tinykv")
+            StartError::new(Code::Unsupported, message)
+                .with_remedy("restart the store with this version of tinykv")
         }
         Code::SchedulerUnreachable => {
             StartError::new(Code::StoreUnreachable, format!("{address}: {}", dial::reason(status)))

@@ -15,11 +15,11 @@ mod store_commands;
 mod store_dirs;
 
 pub use ::scheduler::recovery::{
-    Alone, Empty, Rebuilt, RegionsPlan, Survivor, Unusable, Waiting, rebuild,
+    BlockedRegion, EmptyRegion, ForceLeader, RebuildError, Rebuilt, RegionsPlan, Survivor, rebuild,
 };
-pub use inventory::ask_store;
-pub use quorum_loss::{Outlook, Progress, Stage};
+pub use inventory::fetch_inventory;
+pub use quorum_loss::{Assessment, Progress, Stage};
 pub use remote::RegionsRecovery;
 pub use scheduler_dir::write_scheduler;
-pub(crate) use scheduler_dir::{damaged, find_orphan, orphaned};
+pub(crate) use scheduler_dir::{find_orphan, open_error, orphan_error};
 pub use store_dirs::stores_in;

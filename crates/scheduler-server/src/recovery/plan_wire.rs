@@ -2,13 +2,17 @@
 
 use proto::internal;
 use rpc::convert;
-use scheduler::recovery::{Alone, Empty, RegionsPlan, Waiting};
+use scheduler::recovery::{BlockedRegion, EmptyRegion, ForceLeader, RegionsPlan};
 use types::{KeyRange, LogPoint, RegionId, StoreId};
 
-use super::quorum_loss::{Outlook, Progress, Stage};
+use super::quorum_loss::{Assessment, Progress, Stage};
 
-pub(crate) fn outlook_to_proto(outlook: Outlook) -> internal::RecoveryPlan {
-    let Outlook { plan: RegionsPlan { alone, empty, waiting, healthy }, silent, alive } = outlook;
+pub(crate) fn assessment_to_proto(assessment: Assessment) -> internal::RecoveryPlan {
+    let Assessment {
+        plan: RegionsPlan { force_leaders: alone, empty, waiting, healthy },
+        unreachable: silent,
+        alive,
+    } = assessment;
     let alone = alone.into_iter().map(|alone| internal::RegionAlone {
         store_id: alone.store.0,
         epoch: Some(convert::epoch_to_proto(alone.epoch)),
@@ -38,10 +42,10 @@ pub(crate) fn outlook_to_proto(outlook: Outlook) -> internal::RecoveryPlan {
     }
 }
 
-pub(super) fn outlook(plan: internal::RecoveryPlan) -> Outlook {
+pub(super) fn assessment_from_proto(plan: internal::RecoveryPlan) -> Assessment {
     let alone = plan.alone.into_iter().map(|alone| {
         let internal::LogPoint { term, index } = alone.last.unwrap_or_default();
-        Alone {
+        ForceLeader {
             store: StoreId(alone.store_id),
             epoch: alone.epoch.as_ref().map(convert::epoch).unwrap_or_default(),
             region: alone.region.map(convert::region).unwrap_or_default(),
@@ -49,24 +53,24 @@ pub(super) fn outlook(plan: internal::RecoveryPlan) -> Outlook {
             lost: ids(&alone.lost),
         }
     });
-    let empty = plan.empty.into_iter().map(|empty| Empty {
+    let empty = plan.empty.into_iter().map(|empty| EmptyRegion {
         store: StoreId(empty.store_id),
         range: KeyRange { start: empty.start_key, end: empty.end_key },
         version: empty.version,
     });
-    let waiting = plan.waiting.into_iter().map(|waiting| Waiting {
+    let waiting = plan.waiting.into_iter().map(|waiting| BlockedRegion {
         region: RegionId(waiting.region_id),
         stores: ids(&waiting.stores),
     });
     let silent = plan.silent.into_iter().map(|silent| (StoreId(silent.store_id), silent.why));
-    Outlook {
+    Assessment {
         plan: RegionsPlan {
-            alone: alone.collect(),
+            force_leaders: alone.collect(),
             empty: empty.collect(),
             waiting: waiting.collect(),
             healthy: usize::try_from(plan.healthy).unwrap_or(usize::MAX),
         },
-        silent: silent.collect(),
+        unreachable: silent.collect(),
         alive: ids(&plan.alive),
     }
 }
@@ -84,7 +88,7 @@ pub(crate) fn progress_to_proto(progress: Progress) -> internal::RecoveryProgres
     }
 }
 
-pub(super) fn progress(progress: internal::RecoveryProgress) -> Progress {
+pub(super) fn progress_from_proto(progress: internal::RecoveryProgress) -> Progress {
     let stage = |stage: internal::RecoveryStage| {
         let internal::RecoveryStage { time_ms, info, actions, details } = stage;
         let actions = actions.into_iter().map(|actions| (StoreId(actions.store_id), actions.lines));
@@ -108,26 +112,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plans_and_progress_are_the_same_after_the_wire() {
-        let alone = Alone {
+    fn plan_and_progress_round_trip() {
+        let alone = ForceLeader {
             store: StoreId(1),
             epoch: RegionEpoch { conf_ver: 2, version: 3 },
             region: Region { id: RegionId(4), range: KeyRange::new("a", "b"), ..Region::default() },
             last: LogPoint { term: 5, index: 6 },
             lost: vec![StoreId(7), StoreId(8)],
         };
-        let empty = Empty { store: StoreId(9), range: KeyRange::new("b", ""), version: 10 };
-        let sent = Outlook {
+        let empty = EmptyRegion { store: StoreId(9), range: KeyRange::new("b", ""), version: 10 };
+        let sent = Assessment {
             plan: RegionsPlan {
-                alone: vec![alone],
+                force_leaders: vec![alone],
                 empty: vec![empty],
-                waiting: vec![Waiting { region: RegionId(11), stores: vec![StoreId(12)] }],
+                waiting: vec![BlockedRegion { region: RegionId(11), stores: vec![StoreId(12)] }],
                 healthy: 13,
             },
-            silent: vec![(StoreId(14), "refused".to_owned())],
+            unreachable: vec![(StoreId(14), "refused".to_owned())],
             alive: vec![StoreId(15)],
         };
-        assert_eq!(outlook(outlook_to_proto(sent.clone())), sent);
+        assert_eq!(assessment_from_proto(assessment_to_proto(sent.clone())), sent);
 
         let stage = Stage {
             time_ms: 1,
@@ -136,6 +140,6 @@ mod tests {
             details: vec!["waits".to_owned()],
         };
         let sent = Progress { is_over: true, stages: vec![stage] };
-        assert_eq!(progress(progress_to_proto(sent.clone())), sent);
+        assert_eq!(progress_from_proto(progress_to_proto(sent.clone())), sent);
     }
 }

@@ -20,33 +20,33 @@ use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream};
 use rpc::{net::listen, process::Process};
 use runtime::Clock;
 use scheduler::{
-    Answer, Error, LogPosition, SchedulerHandle, StoreFilter,
-    recovery::{Alone, Empty, RegionsPlan, plan_regions},
+    Error, LogPosition, Response, SchedulerHandle, StoreFilter,
+    recovery::{EmptyRegion, ForceLeader, RegionsPlan, plan_regions},
 };
 use tls::Security;
 use tokio::sync::Notify;
 use types::{Code, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
-use super::{ask_store, store_commands};
+use super::{fetch_inventory, store_commands};
 
 /// Timeout for an RPC to a store.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delay before the next round: the first value applies after making progress, and the second while
 /// waiting.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
+const ROUND_DELAYS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 
 /// Maximum number of concurrent inventory requests.
-const ASKED_AT_ONCE: usize = 16;
+const INVENTORY_CONCURRENCY: usize = 16;
 
 /// Maximum number of concurrent force-leader commands.
-const TOLD_AT_ONCE: usize = 64;
+const COMMAND_CONCURRENCY: usize = 64;
 
 /// Maximum number of stages kept in the history.
 const STAGES_MAX: usize = 1000;
 
 /// A store's response to a recovery command.
-type Told = Result<(), StartError>;
+type CommandResult = Result<(), StartError>;
 
 /// A human-readable record of one recovery stage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,11 +72,11 @@ pub struct Progress {
 
 /// A recovery plan, along with the stores whose reachability was unexpected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outlook {
+pub struct Assessment {
     /// The plan for the regions that have lost quorum.
     pub plan: RegionsPlan,
     /// Stores in service that did not respond, each with its error.
-    pub silent: Vec<(StoreId, String)>,
+    pub unreachable: Vec<(StoreId, String)>,
     /// Stores that were declared failed but still respond.
     pub alive: Vec<StoreId>,
 }
@@ -88,36 +88,36 @@ pub(crate) struct QuorumRecovery {
     clock: Arc<dyn Clock>,
     /// TLS settings for connecting to stores.
     security: Security,
-    inside: Arc<Inside>,
+    inner: Arc<Inner>,
 }
 
 #[derive(Debug, Default)]
-struct Inside {
+struct Inner {
     stages: Mutex<VecDeque<Stage>>,
     /// Wakes the recovery task when a recovery is requested.
-    begun: Notify,
+    wakeup: Notify,
     /// Number of recovery requests so far. `done` counts the completed ones, so recovery is idle
     /// when the two are equal.
-    asked: AtomicU64,
+    requested: AtomicU64,
     done: AtomicU64,
 }
 
 impl QuorumRecovery {
     pub(crate) fn new(scheduler: SchedulerHandle, process: &Process) -> QuorumRecovery {
         let (clock, security) = (process.clock.clone(), process.access.security.clone());
-        QuorumRecovery { scheduler, clock, security, inside: Arc::default() }
+        QuorumRecovery { scheduler, clock, security, inner: Arc::default() }
     }
 
     /// Returns the plan that would be executed if the stores in `failed_stores` were declared
     /// failed. Changes nothing.
     ///
     /// # Errors
-    /// Returns the errors of [`scheduler::Scheduler::check_give_up`], and fails if the scheduler
-    /// has stopped.
-    pub(crate) async fn plan(&self, without: &[StoreId]) -> Result<Outlook, Error> {
-        let lost = without.to_vec();
-        self.scheduler.run(move |scheduler, _| scheduler.check_give_up(&lost)).await?;
-        self.look(without).await
+    /// Returns the errors of [`scheduler::Scheduler::check_declare_lost`], and fails if the
+    /// scheduler has stopped.
+    pub(crate) async fn plan(&self, failed_stores: &[StoreId]) -> Result<Assessment, Error> {
+        let lost = failed_stores.to_vec();
+        self.scheduler.run(move |scheduler, _| scheduler.check_declare_lost(&lost)).await?;
+        self.assess(failed_stores).await
     }
 
     /// Permanently declares the stores failed, and starts recovering the regions that lost quorum
@@ -126,15 +126,15 @@ impl QuorumRecovery {
     /// # Errors
     /// Returns `StoreAlive` if one of the stores still responds, and otherwise fails like
     /// [`plan`](QuorumRecovery::plan). Nothing is changed in either case.
-    pub(crate) async fn begin(&self, without: &[StoreId]) -> Result<(), Error> {
-        let look = self.plan(without).await?;
-        if let Some(&id) = look.alive.first() {
+    pub(crate) async fn begin(&self, failed_stores: &[StoreId]) -> Result<(), Error> {
+        let assessment = self.plan(failed_stores).await?;
+        if let Some(&id) = assessment.alive.first() {
             return Err(Error::StoreAlive { id });
         }
-        let lost = without.to_vec();
-        self.scheduler.run(move |scheduler, _| scheduler.give_up_stores(&lost)).await?;
-        let names: Vec<String> = without.iter().map(ToString::to_string).collect();
-        self.tell(Stage {
+        let lost = failed_stores.to_vec();
+        self.scheduler.run(move |scheduler, _| scheduler.declare_stores_lost(&lost)).await?;
+        let names: Vec<String> = failed_stores.iter().map(ToString::to_string).collect();
+        self.record_stage(Stage {
             info: format!("Unsafe recovery started: failed stores {}", names.join(", ")),
             ..Stage::default()
         });
@@ -144,7 +144,7 @@ impl QuorumRecovery {
 
     /// Returns the recovery progress.
     pub(crate) fn progress(&self) -> Progress {
-        let Inside { asked, done, .. } = &*self.inside;
+        let Inner { requested: asked, done, .. } = &*self.inner;
         let is_over = done.load(Ordering::Acquire) == asked.load(Ordering::Acquire);
         Progress { is_over, stages: self.lock().iter().cloned().collect() }
     }
@@ -160,9 +160,9 @@ impl QuorumRecovery {
     /// Runs recoveries whenever this member is the leader.
     async fn serve(&self) {
         let mut leadership = self.scheduler.leadership();
-        while leadership.wait_for(|leadership| leadership.serves).await.is_ok() {
+        while leadership.wait_for(|leadership| leadership.is_serving).await.is_ok() {
             tokio::select! {
-                is_over = self.lead() => if is_over { return },
+                has_stopped = self.run_as_leader() => if has_stopped { return },
                 _ = self.scheduler.deposed() => {}
             }
         }
@@ -170,61 +170,71 @@ impl QuorumRecovery {
 
     /// Runs recoveries until this member loses leadership. Returns true if the scheduler has
     /// stopped.
-    async fn lead(&self) -> bool {
+    async fn run_as_leader(&self) -> bool {
         // Resume a recovery that was interrupted by a leader change or a restart.
         let is_lost = self.scheduler.run(|scheduler, _| {
             let value = scheduler.has_lost_regions();
-            Ok(Answer { value, after: LogPosition::default() })
+            Ok(Response { value, after: LogPosition::default() })
         });
         if matches!(is_lost.await, Ok(true)) {
-            self.tell(Stage { info: "Unsafe recovery resumed".to_owned(), ..Stage::default() });
+            self.record_stage(Stage {
+                info: "Unsafe recovery resumed".to_owned(),
+                ..Stage::default()
+            });
             self.wake();
         }
         loop {
-            self.inside.begun.notified().await;
-            let asked = self.inside.asked.load(Ordering::Acquire);
-            match self.bring_back().await {
+            self.inner.wakeup.notified().await;
+            let requested = self.inner.requested.load(Ordering::Acquire);
+            match self.recover_regions().await {
                 Ok(()) => {}
                 Err(Error::NotLeader { .. }) => return false,
                 // The scheduler has stopped. `stop_on_failure` reports the cause.
                 Err(_) => return true,
             }
-            self.tell(Stage { info: "Unsafe recovery finished".to_owned(), ..Stage::default() });
-            self.inside.done.store(asked, Ordering::Release);
+            self.record_stage(Stage {
+                info: "Unsafe recovery finished".to_owned(),
+                ..Stage::default()
+            });
+            self.inner.done.store(requested, Ordering::Release);
         }
     }
 
     fn wake(&self) {
-        self.inside.asked.fetch_add(1, Ordering::AcqRel);
-        self.inside.begun.notify_one();
+        self.inner.requested.fetch_add(1, Ordering::AcqRel);
+        self.inner.wakeup.notify_one();
     }
 
     /// Repeatedly builds and executes a plan until all regions are recovered.
-    async fn bring_back(&self) -> Result<(), Error> {
-        let (short, long) = PAUSE;
+    async fn recover_regions(&self) -> Result<(), Error> {
+        let (short, long) = ROUND_DELAYS;
         // A key range can briefly appear to have no region while it moves between stores. Create an
         // empty region only for a gap seen in two consecutive rounds.
         let mut seen = Vec::new();
         loop {
-            let Outlook { plan, silent, .. } = self.look(&[]).await?;
-            if plan.is_over() {
+            let Assessment { plan, unreachable, .. } = self.assess(&[]).await?;
+            if plan.is_complete() {
                 return Ok(());
             }
-            let mut stage = Stage { details: waits(&plan, &silent), ..Stage::default() };
-            let mut has_acted = !plan.alone.is_empty();
-            let orders: Vec<_> =
-                plan.alone.iter().map(|alone| self.clone().go_on_alone(alone.clone())).collect();
-            let mut told = stream::iter(orders).buffered(TOLD_AT_ONCE);
-            for alone in &plan.alone {
-                let Some(told) = told.next().await else { break };
+            let mut stage =
+                Stage { details: describe_waits(&plan, &unreachable), ..Stage::default() };
+            let mut has_acted = !plan.force_leaders.is_empty();
+            let commands: Vec<_> = plan
+                .force_leaders
+                .iter()
+                .map(|alone| self.clone().force_leader(alone.clone()))
+                .collect();
+            let mut result = stream::iter(commands).buffered(COMMAND_CONCURRENCY);
+            for alone in &plan.force_leaders {
+                let Some(result) = result.next().await else { break };
                 let action = format!("force leader for region {}", alone.region.id);
-                note(&mut stage, alone.store, told?, action);
+                record_result(&mut stage, alone.store, result?, action);
             }
-            drop(told);
-            if plan.alone.is_empty() && silent.is_empty() {
+            drop(result);
+            if plan.force_leaders.is_empty() && unreachable.is_empty() {
                 for empty in plan.empty.iter().filter(|empty| seen.contains(*empty)) {
                     has_acted = true;
-                    self.begin_empty(empty, &mut stage).await?;
+                    self.create_empty_region(empty, &mut stage).await?;
                 }
             }
             has_acted |= plan.empty != seen;
@@ -234,12 +244,12 @@ impl QuorumRecovery {
             } else {
                 "Unsafe recovery is recovering regions".to_owned()
             };
-            let is_news = self
+            let has_changed = self
                 .lock()
                 .back()
                 .is_none_or(|last| !stage.actions.is_empty() || last.details != stage.details);
-            if is_news && !(stage.actions.is_empty() && stage.details.is_empty()) {
-                self.tell(stage);
+            if has_changed && !(stage.actions.is_empty() && stage.details.is_empty()) {
+                self.record_stage(stage);
             }
             tokio::time::sleep(if has_acted { short } else { long }).await;
         }
@@ -247,63 +257,67 @@ impl QuorumRecovery {
 
     /// Fetches the inventories of all stores and builds a plan. Treats the stores in
     /// `failed_stores` as failed.
-    async fn look(&self, without: &[StoreId]) -> Result<Outlook, Error> {
-        let lost = without.to_vec();
+    async fn assess(&self, failed_stores: &[StoreId]) -> Result<Assessment, Error> {
+        let lost = failed_stores.to_vec();
         let (gone, stores, known) = self
             .scheduler
             .run(move |scheduler, _| {
-                let mut gone = scheduler.gone_stores();
+                let mut gone = scheduler.removed_stores();
                 gone.extend(lost);
                 let stores = scheduler.all_stores(StoreFilter::ExceptTombstone)?;
                 let known = scheduler.scan_regions(&KeyRange::all(), 0)?;
                 let after = stores.after.max(known.after);
-                Ok(Answer { value: (gone, stores.value, known.value), after })
+                Ok(Response { value: (gone, stores.value, known.value), after })
             })
             .await?;
         let cluster = self.scheduler.cluster_id();
-        let asked = stores.into_iter().map(|info| async move {
+        let requests = stores.into_iter().map(|info| async move {
             let (id, address) = (info.store.id, info.store.address);
-            let answer = ask_store(&address, Some(cluster), TIMEOUT, &self.security).await;
+            let response = fetch_inventory(&address, Some(cluster), TIMEOUT, &self.security).await;
             // Another store may have taken over the address.
-            let answer = answer.and_then(|survivor| match survivor.inventory.store_id {
+            let response = response.and_then(|survivor| match survivor.inventory.store_id {
                 found if found == id => Ok(survivor),
                 found => {
                     let message = format!("{address}: expected store {id}, found store {found}");
                     Err(StartError::new(Code::StoreNotMatch, message))
                 }
             });
-            (id, answer)
+            (id, response)
         });
-        let mut answers = stream::iter(asked).buffer_unordered(ASKED_AT_ONCE);
-        let (mut left, mut look) = (Vec::new(), Outlook::default());
-        while let Some((id, answer)) = answers.next().await {
-            match answer {
-                Ok(_) if gone.contains(&id) => look.alive.push(id),
+        let mut responses = stream::iter(requests).buffer_unordered(INVENTORY_CONCURRENCY);
+        let (mut inventories, mut assessment) = (Vec::new(), Assessment::default());
+        while let Some((id, response)) = responses.next().await {
+            match response {
+                Ok(_) if gone.contains(&id) => assessment.alive.push(id),
                 Err(_) if gone.contains(&id) => {}
-                Ok(survivor) => left.push(survivor.inventory),
-                Err(error) => look.silent.push((id, error.to_string())),
+                Ok(survivor) => inventories.push(survivor.inventory),
+                Err(error) => assessment.unreachable.push((id, error.to_string())),
             }
         }
-        left.sort_by_key(|inventory| inventory.store_id);
-        look.silent.sort();
+        inventories.sort_by_key(|inventory| inventory.store_id);
+        assessment.unreachable.sort();
         let known: Vec<Region> = known.iter().map(|info| info.region.clone()).collect();
-        look.plan = plan_regions(&gone, &left, &known);
-        Ok(look)
+        assessment.plan = plan_regions(&gone, &inventories, &known);
+        Ok(assessment)
     }
 
     /// Sends a force-leader command. Takes its arguments by value so that many of these futures can
     /// run concurrently.
-    fn go_on_alone(self, alone: Alone) -> BoxFuture<'static, Result<Told, Error>> {
+    fn force_leader(self, alone: ForceLeader) -> BoxFuture<'static, Result<CommandResult, Error>> {
         async move {
-            let Alone { store, epoch, region, .. } = alone;
-            self.order(store, epoch, &region, store_commands::Order::GoOnAlone).await
+            let ForceLeader { store, epoch, region, .. } = alone;
+            self.send_command(store, epoch, &region, store_commands::Command::ForceLeader).await
         }
         .boxed()
     }
 
-    async fn begin_empty(&self, empty: &Empty, stage: &mut Stage) -> Result<(), Error> {
-        let ids = self.scheduler.run_learned(|scheduler, _| scheduler.alloc_id(2)).await?;
-        let Empty { store, range, version } = empty;
+    async fn create_empty_region(
+        &self,
+        empty: &EmptyRegion,
+        stage: &mut Stage,
+    ) -> Result<(), Error> {
+        let ids = self.scheduler.run_after_recovery(|scheduler, _| scheduler.alloc_id(2)).await?;
+        let EmptyRegion { store, range, version } = empty;
         let peer = Peer { id: PeerId(ids.last), store_id: *store, role: PeerRole::Voter };
         let region = Region {
             id: RegionId(ids.first),
@@ -311,30 +325,31 @@ impl QuorumRecovery {
             epoch: RegionEpoch { conf_ver: 1, version: *version },
             peers: vec![peer],
         };
-        let told =
-            self.order(*store, region.epoch, &region, store_commands::Order::BeginEmpty).await?;
-        note(stage, *store, told, format!("create empty region {}", region.id));
+        let result = self
+            .send_command(*store, region.epoch, &region, store_commands::Command::CreateEmpty)
+            .await?;
+        record_result(stage, *store, result, format!("create empty region {}", region.id));
         Ok(())
     }
 
     /// Sends a recovery command to a store. A failure on the store's side is returned in the inner
     /// result, and the next round retries the command.
-    async fn order(
+    async fn send_command(
         &self,
         store: StoreId,
         epoch: RegionEpoch,
         region: &Region,
-        what: store_commands::Order,
-    ) -> Result<Told, Error> {
+        command: store_commands::Command,
+    ) -> Result<CommandResult, Error> {
         let info = self.scheduler.run(move |scheduler, _| scheduler.get_store(store)).await?;
         let cluster = self.scheduler.cluster_id();
         let address = &info.store.address;
-        let told =
-            store_commands::tell(address, cluster, epoch, region, what, TIMEOUT, &self.security);
-        Ok(told.await)
+        let result =
+            store_commands::send(address, cluster, epoch, region, command, TIMEOUT, &self.security);
+        Ok(result.await)
     }
 
-    fn tell(&self, stage: Stage) {
+    fn record_stage(&self, stage: Stage) {
         let stage = Stage { time_ms: self.clock.wall_ms(), ..stage };
         tracing::warn!(actions = ?stage.actions, details = ?stage.details, "{}", stage.info);
         let mut stages = self.lock();
@@ -345,13 +360,13 @@ impl QuorumRecovery {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Stage>> {
-        self.inside.stages.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.stages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Adds a command and its result to `stage`.
-fn note(stage: &mut Stage, store: StoreId, told: Told, action: String) {
-    let line = match told {
+fn record_result(stage: &mut Stage, store: StoreId, result: CommandResult, action: String) {
+    let line = match result {
         Ok(()) => action,
         Err(error) => {
             stage.details.push(format!("{action}: failed, will retry: {error}"));
@@ -365,11 +380,12 @@ fn note(stage: &mut Stage, store: StoreId, told: Told, action: String) {
 }
 
 /// Describes the stores and regions that recovery is waiting for.
-fn waits(plan: &RegionsPlan, silent: &[(StoreId, String)]) -> Vec<String> {
-    let silent = silent.iter().map(|(store, why)| format!("store {store} is unreachable: {why}"));
+fn describe_waits(plan: &RegionsPlan, unreachable: &[(StoreId, String)]) -> Vec<String> {
+    let unreachable =
+        unreachable.iter().map(|(store, why)| format!("store {store} is unreachable: {why}"));
     let regions = plan.waiting.iter().map(|waiting| {
         let stores: Vec<String> = waiting.stores.iter().map(ToString::to_string).collect();
         format!("region {} is waiting for store {}", waiting.region, stores.join(", "))
     });
-    silent.chain(regions).collect()
+    unreachable.chain(regions).collect()
 }

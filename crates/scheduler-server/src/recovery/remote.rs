@@ -9,7 +9,7 @@ use types::StoreId;
 
 use super::{
     plan_wire,
-    quorum_loss::{Outlook, Progress},
+    quorum_loss::{Assessment, Progress},
 };
 
 /// Minimum RPC timeout. Building a plan can be slow because the scheduler waits for stores that may
@@ -40,16 +40,16 @@ impl RegionsRecovery {
     /// # Errors
     /// Fails if the scheduler is unreachable, or if it rejects the request because a store is
     /// unknown or still alive.
-    pub async fn plan(&self, without: &[StoreId]) -> client::Result<Outlook> {
-        Ok(plan_wire::outlook(self.0.plan_recovery(lost(without)).await?))
+    pub async fn plan(&self, failed_stores: &[StoreId]) -> client::Result<Assessment> {
+        Ok(plan_wire::assessment_from_proto(self.0.plan_recovery(to_request(failed_stores)).await?))
     }
 
     /// Permanently declares the given stores failed, and starts recovering regions.
     ///
     /// # Errors
     /// Fails in the same cases as [`plan`](RegionsRecovery::plan).
-    pub async fn begin(&self, without: &[StoreId]) -> client::Result<()> {
-        self.0.begin_recovery(lost(without)).await.map(drop)
+    pub async fn begin(&self, failed_stores: &[StoreId]) -> client::Result<()> {
+        self.0.begin_recovery(to_request(failed_stores)).await.map(drop)
     }
 
     /// Returns the recovery progress.
@@ -57,10 +57,10 @@ impl RegionsRecovery {
     /// # Errors
     /// Fails if the scheduler is unreachable.
     pub async fn progress(&self) -> client::Result<Progress> {
-        Ok(plan_wire::progress(self.0.show_recovery(ShowRecovery {}).await?))
+        Ok(plan_wire::progress_from_proto(self.0.show_recovery(ShowRecovery {}).await?))
     }
 }
 
-fn lost(without: &[StoreId]) -> StoresLost {
-    StoresLost { stores: without.iter().map(|id| id.0).collect() }
+fn to_request(failed_stores: &[StoreId]) -> StoresLost {
+    StoresLost { stores: failed_stores.iter().map(|id| id.0).collect() }
 }

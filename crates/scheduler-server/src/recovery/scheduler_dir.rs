@@ -41,22 +41,24 @@ pub(crate) fn find_orphan(
 
 /// Converts an error from opening the scheduler in the data directory `data`. Adds a
 /// scheduler-specific remedy if the data is corrupt.
-pub(crate) fn damaged(data: &Path, error: scheduler::Error) -> StartError {
+pub(crate) fn open_error(data: &Path, error: scheduler::Error) -> StartError {
     let start = StartError::from(error);
     if start.code() != Code::Corrupt {
         return start;
     }
     let data = data.display();
     start.with_remedy(format!(
-        "move {data}/scheduler aside; then restart this member if the other schedulers have a quorum, or otherwise rebuild it from the stores: tinykv recover scheduler --data {data}"
+        "move {data}/scheduler aside; then restart this member if the other schedulers have a \
+         quorum, or otherwise rebuild it from the stores: tinykv recover scheduler --data {data}"
     ))
 }
 
 /// Returns the startup error for a store found by [`find_orphan`].
-pub(crate) fn orphaned(data: &Path, (store, cluster): (StoreId, ClusterId)) -> StartError {
+pub(crate) fn orphan_error(data: &Path, (store, cluster): (StoreId, ClusterId)) -> StartError {
     let data = data.display();
     let message = format!(
-        "{data}/scheduler is missing, but store {store} of cluster {cluster} is in the same directory"
+        "{data}/scheduler is missing, but store {store} of cluster {cluster} is in the same \
+         directory"
     );
     StartError::new(Code::SchedulerLost, message)
         .with_remedy(format!("tinykv recover scheduler --data {data}"))

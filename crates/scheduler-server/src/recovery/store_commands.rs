@@ -9,13 +9,13 @@ use rpc::convert;
 use tls::Security;
 use types::{ClusterId, Code, Region, RegionEpoch};
 
-use super::inventory::failed;
+use super::inventory::store_error;
 
 /// A recovery command for one region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Order {
-    GoOnAlone,
-    BeginEmpty,
+pub(super) enum Command {
+    ForceLeader,
+    CreateEmpty,
 }
 
 /// Sends a command to the store at `address`, and returns once the store has started executing it.
@@ -23,32 +23,32 @@ pub(super) enum Order {
 ///
 /// # Errors
 /// Fails if the store does not respond or cannot execute the command at the moment.
-pub(super) async fn tell(
+pub(super) async fn send(
     address: &str,
     cluster: ClusterId,
     epoch: RegionEpoch,
     region: &Region,
-    order: Order,
+    command: Command,
     timeout: Duration,
     security: &Security,
 ) -> Result<(), StartError> {
-    let way = dial::Way::to(address, timeout, security)
+    let endpoint = dial::Dialer::to(address, timeout, security)
         .map_err(|error| StartError::new(error.code(), error.to_string()))?;
-    let mut store = StoreRecoveryClient::new(way.connect_lazy());
+    let mut store = StoreRecoveryClient::new(endpoint.connect_lazy());
     let request = RegionOrder {
         cluster_id: cluster.0,
         region: Some(convert::region_to_proto(region)),
         epoch: Some(convert::epoch_to_proto(epoch)),
     };
-    let told = async {
-        match order {
-            Order::GoOnAlone => store.go_on_alone(request).await,
-            Order::BeginEmpty => store.begin_empty(request).await,
+    let call = async {
+        match command {
+            Command::ForceLeader => store.go_on_alone(request).await,
+            Command::CreateEmpty => store.begin_empty(request).await,
         }
     };
-    match tokio::time::timeout(timeout, told).await {
+    match tokio::time::timeout(timeout, call).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(status)) => Err(failed(address, &status)),
+        Ok(Err(status)) => Err(store_error(address, &status)),
         Err(_) => {
             Err(StartError::new(Code::Timeout, format!("{address}: timed out after {timeout:?}")))
         }

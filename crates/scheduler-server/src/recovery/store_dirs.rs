@@ -25,7 +25,7 @@ pub(super) fn stores(
     let mut stores = Vec::new();
     for nth in 1.. {
         let path = data.join(format!("store-{nth}"));
-        let Some(identity) = data_dir::look(fs, &path)? else { break };
+        let Some(identity) = data_dir::read_identity(fs, &path)? else { break };
         if let Owner::Store { id, .. } = identity.owner {
             stores.push((path, id, identity.cluster_id));
         }

@@ -71,7 +71,7 @@ impl Kv for EtcdService {
                 // A follower returns its local value. The value may be stale, and so lower than the
                 // leader's, which is harmless here.
                 Err(Error::NotLeader { .. }) => {
-                    let known = scheduler.look(|member| member.state().gc_safe_point());
+                    let known = scheduler.inspect(|member| member.state().gc_safe_point());
                     known.map_err(status)?.map_or(0, |known| known.value.0)
                 }
                 Err(error) => return Err(status(error)),
@@ -100,19 +100,21 @@ impl Kv for EtcdService {
         let request = request.into_inner();
         if &request.key[..] != SAFE_POINT_KEY {
             let key = types::key::display(&request.key);
-            return Err(Status::unimplemented(format!("cannot write key {key}: only TiDB's GC safe point key is supported")));
+            return Err(Status::unimplemented(format!(
+                "cannot write key {key}: only TiDB's GC safe point key is supported"
+            )));
         }
         let text = std::str::from_utf8(&request.value).unwrap_or_default();
         let Ok(safe_point) = text.parse() else {
             return Err(Status::invalid_argument("invalid safe point: expected a decimal number"));
         };
-        let wish = pdpb::UpdateServiceGcSafePointRequest {
+        let update = pdpb::UpdateServiceGcSafePointRequest {
             header: self.pd.request_header(),
             service_id: "gc_worker".into(),
             ttl: i64::MAX,
             safe_point,
         };
-        self.pd.update_service_gc_safe_point(Request::new(wish)).await?;
+        self.pd.update_service_gc_safe_point(Request::new(update)).await?;
         Ok(Response::new(PutResponse { header: self.header(), prev_kv: None }))
     }
 }
@@ -130,8 +132,8 @@ impl Cluster for EtcdService {
             name: member.name,
             is_learner: member.is_learner,
         });
-        let mut answer = MemberListResponse { header: self.header(), members: members.collect() };
-        urls::of_member_list(request.extensions(), &mut answer);
-        Ok(Response::new(answer))
+        let mut response = MemberListResponse { header: self.header(), members: members.collect() };
+        urls::rewrite_member_list(request.extensions(), &mut response);
+        Ok(Response::new(response))
     }
 }

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::pd::{self, PdService};
 
-type Found = Arc<scheduler::Keyspace>;
+type SharedKeyspace = Arc<scheduler::Keyspace>;
 
 /// Implements `keyspacepb.Keyspace`.
 #[derive(Clone, Debug)]
@@ -30,10 +30,10 @@ impl KeyspaceService {
 
     /// Runs `call` on the scheduler core. Keyspace errors go in the response header, where clients
     /// check the error type.
-    async fn ask<T: Default + Send + 'static>(
+    async fn call_core<T: Default + Send + 'static>(
         &self,
         header: Option<pdpb::RequestHeader>,
-        call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<scheduler::Answer<T>> + Send,
+        call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<scheduler::Response<T>> + Send,
     ) -> Result<(Option<pdpb::ResponseHeader>, T), Status> {
         self.pd.check_cluster(header.map_or(0, |header| header.cluster_id))?;
         let (error, found) = match self.pd.scheduler().run(call).await {
@@ -52,14 +52,15 @@ impl KeyspaceService {
         Ok((Some(pdpb::ResponseHeader { cluster_id: self.pd.cluster_id().0, error }), found))
     }
 
-    async fn ask_for_one(
+    async fn call_for_keyspace(
         &self,
         header: Option<pdpb::RequestHeader>,
-        call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<scheduler::Answer<Found>> + Send,
+        call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<scheduler::Response<SharedKeyspace>>
+        + Send,
     ) -> Result<(Option<pdpb::ResponseHeader>, Option<keyspacepb::KeyspaceMeta>), Status> {
-        let found = self.ask(header, |scheduler, now| {
-            let scheduler::Answer { value, after } = call(scheduler, now)?;
-            Ok(scheduler::Answer { value: Some(value), after })
+        let found = self.call_core(header, |scheduler, now| {
+            let scheduler::Response { value, after } = call(scheduler, now)?;
+            Ok(scheduler::Response { value: Some(value), after })
         });
         let (header, found) = found.await?;
         Ok((header, found.map(|keyspace| to_proto(&keyspace))))
@@ -72,7 +73,7 @@ impl Keyspace for KeyspaceService {
         request: Request<keyspacepb::LoadKeyspaceRequest>,
     ) -> Result<Response<keyspacepb::LoadKeyspaceResponse>, Status> {
         let keyspacepb::LoadKeyspaceRequest { header, name, .. } = request.into_inner();
-        let found = self.ask_for_one(header, move |scheduler, _| scheduler.keyspace(&name));
+        let found = self.call_for_keyspace(header, move |scheduler, _| scheduler.keyspace(&name));
         let (header, keyspace) = found.await?;
         Ok(Response::new(keyspacepb::LoadKeyspaceResponse { header, keyspace }))
     }
@@ -87,7 +88,8 @@ impl Keyspace for KeyspaceService {
             Some(load_keyspace_by_id_request::Keyspace::Id(id)) => id,
             Some(load_keyspace_by_id_request::Keyspace::KeyspaceIdentity(_)) => NO_KEYSPACE,
         };
-        let found = self.ask_for_one(header, move |scheduler, _| scheduler.keyspace_by_id(id));
+        let found =
+            self.call_for_keyspace(header, move |scheduler, _| scheduler.keyspace_by_id(id));
         let (header, keyspace) = found.await?;
         Ok(Response::new(keyspacepb::LoadKeyspaceResponse { header, keyspace }))
     }
@@ -102,8 +104,9 @@ impl Keyspace for KeyspaceService {
             None | Some(StartKeyspace::StartKeyspaceIdentity(_)) => 0,
         };
         let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
-        let found =
-            self.ask(request.header, move |scheduler, _| Ok(scheduler.all_keyspaces(from, limit)));
+        let found = self.call_core(request.header, move |scheduler, _| {
+            Ok(scheduler.all_keyspaces(from, limit))
+        });
         let (header, found) = found.await?;
         let keyspaces = found.iter().map(|keyspace| to_proto(keyspace)).collect();
         Ok(Response::new(keyspacepb::GetAllKeyspacesResponse { header, keyspaces }))
@@ -120,9 +123,8 @@ impl Keyspace for KeyspaceService {
             Some(update_keyspace_state_request::Keyspace::KeyspaceIdentity(_)) => NO_KEYSPACE,
         };
         let state = u8::try_from(request.state).ok().and_then(KeyspaceState::from_byte);
-        let state =
-            state.ok_or_else(|| Status::invalid_argument("invalid keyspace state"))?;
-        let changed = self.ask_for_one(request.header, move |scheduler, now| {
+        let state = state.ok_or_else(|| Status::invalid_argument("invalid keyspace state"))?;
+        let changed = self.call_for_keyspace(request.header, move |scheduler, now| {
             scheduler.set_keyspace_state(now, id, state)
         });
         let (header, keyspace) = changed.await?;

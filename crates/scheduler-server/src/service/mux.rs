@@ -35,7 +35,7 @@ use super::{
     etcd::EtcdService, keyspace::KeyspaceService, meta_storage::MetaStorageService, pd::PdService,
     placement::PlacementService, regions_recovery::RegionsRecoveryService,
 };
-use crate::members::{Forward, MembersService, join::Newcomer};
+use crate::members::{Forwarder, MembersService, join::JoiningService};
 
 /// The services on a scheduler's port. gRPC requests are routed by path, and all other requests go
 /// to the HTTP API.
@@ -51,7 +51,7 @@ pub(crate) struct SchedulerMux {
     pub(crate) members: MembersServer<MembersService>,
     pub(crate) health: HealthServer<HealthService>,
     pub(crate) http: axum::Router,
-    pub(crate) forward: Forward,
+    pub(crate) forward: Forwarder,
 }
 
 impl SchedulerMux {
@@ -65,16 +65,16 @@ impl SchedulerMux {
         "etcdserverpb.Cluster",
     ];
 
-    fn answer(&self, request: Request<Incoming>) -> ResponseFuture {
-        let passed_on =
+    fn route(&self, request: Request<Incoming>) -> ResponseFuture {
+        let forwarded =
             if is_grpc(&request) { self.forward.call(request) } else { self.forward.http(request) };
-        match passed_on {
-            Ok(answer) => Either::Left(answer),
-            Err(own) => self.answer_here(own),
+        match forwarded {
+            Ok(response) => Either::Left(response),
+            Err(local_request) => self.serve_locally(local_request),
         }
     }
 
-    fn answer_here(&self, mut request: Request<Incoming>) -> ResponseFuture {
+    fn serve_locally(&self, mut request: Request<Incoming>) -> ResponseFuture {
         match service_of(&request) {
             "pdpb.PD" => Either::Left(self.pd.clone().call(request)),
             // The TinyKV course's scheduler service uses PD's messages under a different service
@@ -104,15 +104,15 @@ pub(crate) struct SchedulerGate(Arc<SchedulerServices>);
 
 #[derive(Debug)]
 struct SchedulerServices {
-    newcomer: MembersServer<Newcomer>,
+    joining: MembersServer<JoiningService>,
     services: SetOnce<SchedulerMux>,
 }
 
 impl SchedulerGate {
     /// Creates a closed gate.
-    pub(crate) fn new(newcomer: Newcomer) -> SchedulerGate {
-        let (newcomer, services) = (MembersServer::new(newcomer), SetOnce::new());
-        SchedulerGate(Arc::new(SchedulerServices { newcomer, services }))
+    pub(crate) fn new(joining: JoiningService) -> SchedulerGate {
+        let (joining, services) = (MembersServer::new(joining), SetOnce::new());
+        SchedulerGate(Arc::new(SchedulerServices { joining, services }))
     }
 
     /// Opens the gate and starts routing requests to `services`.
@@ -132,10 +132,10 @@ impl Service<Request<Incoming>> for SchedulerGate {
 
     fn call(&mut self, request: Request<Incoming>) -> ResponseFuture {
         if let Some(services) = self.0.services.get() {
-            return services.answer(request);
+            return services.route(request);
         }
         match service_of(&request) {
-            "tinykv.internal.Members" => Either::Left(self.0.newcomer.clone().call(request)),
+            "tinykv.internal.Members" => Either::Left(self.0.joining.clone().call(request)),
             // Same message as PD.
             _ if is_grpc(&request) => {
                 let status = Status::unavailable("server not started");

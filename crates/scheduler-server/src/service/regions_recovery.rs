@@ -17,8 +17,8 @@ pub(crate) struct RegionsRecoveryService(pub(crate) QuorumRecovery);
 
 impl RegionsRecovery for RegionsRecoveryService {
     async fn plan(&self, request: Request<StoresLost>) -> Result<Response<RecoveryPlan>, Status> {
-        let look = self.0.plan(&stores(&request)).await.map_err(status)?;
-        Ok(Response::new(plan_wire::outlook_to_proto(look)))
+        let assessment = self.0.plan(&stores(&request)).await.map_err(status)?;
+        Ok(Response::new(plan_wire::assessment_to_proto(assessment)))
     }
 
     async fn begin(&self, request: Request<StoresLost>) -> Result<Response<RecoveryBegun>, Status> {

@@ -14,32 +14,32 @@ use std::cmp::Reverse;
 use runtime::Rng;
 use types::{StoreId, marks::mutant};
 
-use super::{draw, plan};
+use super::{plan, sample_regions};
 use crate::{
-    cluster::{Liveness, Part, Picture, RegionInfo},
+    cluster::{ClusterView, Liveness, RegionInfo, StoreRole},
     operator::{Change, Plan},
 };
 
 /// Returns a leader transfer that improves the balance, if one is found among the sampled regions.
-pub(crate) fn balance(picture: &Picture<'_>, rng: &mut Rng) -> Option<Plan> {
+pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
     let mut sources: Vec<StoreId> =
-        picture.stores().filter(|&store| may_give(picture, store)).collect();
+        view.stores().filter(|&store| can_be_source(view, store)).collect();
     let mut targets: Vec<StoreId> =
-        picture.stores().filter(|&store| picture.refuses_leader(store).is_none()).collect();
-    sources.sort_by_key(|&store| Reverse(picture.load(store).leaders));
-    targets.sort_by_key(|&store| picture.load(store).leaders);
+        view.stores().filter(|&store| view.filter_leader_target(store).is_none()).collect();
+    sources.sort_by_key(|&store| Reverse(view.load(store).leaders));
+    targets.sort_by_key(|&store| view.load(store).leaders);
     let (&most, &least) = (sources.first()?, targets.first()?);
-    if picture.load(most).leaders - picture.load(least).leaders < least_difference(picture) {
+    if view.load(most).leaders - view.load(least).leaders < min_difference(view) {
         return None;
     }
     for i in 0..sources.len().max(targets.len()) {
         if let Some(&source) = sources.get(i)
-            && let Some(found) = give(picture, source, rng)
+            && let Some(found) = transfer_out(view, source, rng)
         {
             return Some(found);
         }
         if let Some(&target) = targets.get(i)
-            && let Some(found) = take(picture, target, rng)
+            && let Some(found) = transfer_in(view, target, rng)
         {
             return Some(found);
         }
@@ -47,50 +47,50 @@ pub(crate) fn balance(picture: &Picture<'_>, rng: &mut Rng) -> Option<Plan> {
     None
 }
 
-fn may_give(picture: &Picture<'_>, store: StoreId) -> bool {
-    picture.health.liveness(store) == Liveness::Serving
+fn can_be_source(view: &ClusterView<'_>, store: StoreId) -> bool {
+    view.health.liveness(store) == Liveness::Serving
 }
 
 /// Returns the minimum difference in leader counts that justifies a transfer.
-fn least_difference(picture: &Picture<'_>) -> i64 {
+fn min_difference(view: &ClusterView<'_>) -> i64 {
     if mutant!("balance_without_tolerance") {
         return 1;
     }
-    i64::try_from(picture.config.leader_tolerance.max(1)).unwrap_or(i64::MAX).saturating_mul(2)
+    i64::try_from(view.config.leader_tolerance.max(1)).unwrap_or(i64::MAX).saturating_mul(2)
 }
 
-fn give(picture: &Picture<'_>, source: StoreId, rng: &mut Rng) -> Option<Plan> {
-    draw(picture, source, Part::Leader, rng).into_iter().find_map(|id| {
-        let region = picture.regions.get(id)?;
-        let target = picture.best_leader(region, source)?;
-        transfer(picture, region, source, target)
+fn transfer_out(view: &ClusterView<'_>, source: StoreId, rng: &mut Rng) -> Option<Plan> {
+    sample_regions(view, source, StoreRole::Leader, rng).into_iter().find_map(|id| {
+        let region = view.regions.get(id)?;
+        let target = view.best_leader(region, source)?;
+        transfer(view, region, source, target)
     })
 }
 
-fn take(picture: &Picture<'_>, target: StoreId, rng: &mut Rng) -> Option<Plan> {
-    draw(picture, target, Part::Follower, rng).into_iter().find_map(|id| {
-        let region = picture.regions.get(id)?;
+fn transfer_in(view: &ClusterView<'_>, target: StoreId, rng: &mut Rng) -> Option<Plan> {
+    sample_regions(view, target, StoreRole::Follower, rng).into_iter().find_map(|id| {
+        let region = view.regions.get(id)?;
         let source = region.leader?.store_id;
-        may_give(picture, source).then(|| transfer(picture, region, source, target))?
+        can_be_source(view, source).then(|| transfer(view, region, source, target))?
     })
 }
 
 fn transfer(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     region: &RegionInfo,
     source: StoreId,
     target: StoreId,
 ) -> Option<Plan> {
-    let difference = picture.load(source).leaders - picture.load(target).leaders;
-    if difference < least_difference(picture) {
+    let difference = view.load(source).leaders - view.load(target).leaders;
+    if difference < min_difference(view) {
         return None;
     }
     let peers = &region.region.peers;
-    let may_move = picture.is_workable(region)
+    let may_move = view.is_schedulable(region)
         && !region.is_joint()
-        && peers.iter().all(|peer| picture.health.is_healthy(region, peer))
-        && !picture.has_operator(region.region.id)
-        && picture.refuses_leader(target).is_none();
+        && peers.iter().all(|peer| view.health.is_healthy(region, peer))
+        && !view.has_operator(region.region.id)
+        && view.filter_leader_target(target).is_none();
     let change = Change::TransferLeader { to: target };
     may_move.then(|| plan(region, "balance-leader", change))
 }

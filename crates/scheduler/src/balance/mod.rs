@@ -13,7 +13,7 @@ use runtime::Rng;
 use types::{RegionId, StoreId};
 
 use crate::{
-    cluster::{Part, Picture, RegionInfo},
+    cluster::{ClusterView, RegionInfo, StoreRole},
     operator::{Cause, Change, Plan, Priority},
 };
 
@@ -26,8 +26,13 @@ fn plan(region: &RegionInfo, desc: &'static str, change: Change) -> Plan {
 }
 
 /// Randomly samples up to [`TRIES`] regions in which `store` has the given role.
-fn draw(picture: &Picture<'_>, store: StoreId, part: Part, rng: &mut Rng) -> Vec<RegionId> {
-    let all = picture.regions.on_store(store, part);
+fn sample_regions(
+    view: &ClusterView<'_>,
+    store: StoreId,
+    role: StoreRole,
+    rng: &mut Rng,
+) -> Vec<RegionId> {
+    let all = view.regions.on_store(store, role);
     if all.is_empty() {
         return Vec::new();
     }

@@ -16,38 +16,38 @@ use std::cmp::Reverse;
 use runtime::Rng;
 use types::{StoreId, limits, marks::mutant};
 
-use super::{draw, plan};
+use super::{plan, sample_regions};
 use crate::{
-    cluster::{Liveness, Part, Picture, RegionInfo, StoreState},
+    cluster::{ClusterView, Liveness, RegionInfo, StoreRole, StoreState},
     operator::{Change, Plan},
 };
 
 /// Returns a peer move that improves the balance, if one is found among the sampled regions.
-pub(crate) fn balance(picture: &Picture<'_>, rng: &mut Rng) -> Option<Plan> {
-    let weight = |store: StoreId| picture.load(store).weight;
-    let takes_part = |store: &StoreId| {
-        picture.health.state(*store) == Some(StoreState::Up)
-            && picture.health.liveness(*store) != Liveness::Down
+pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
+    let weight = |store: StoreId| view.load(store).weight;
+    let is_eligible = |store: &StoreId| {
+        view.health.state(*store) == Some(StoreState::Up)
+            && view.health.liveness(*store) != Liveness::Down
     };
-    let mut sources: Vec<StoreId> = picture.stores().filter(takes_part).collect();
+    let mut sources: Vec<StoreId> = view.stores().filter(is_eligible).collect();
     if sources.len() < 2 {
         return None;
     }
     sources.sort_by_key(|&store| Reverse(weight(store)));
-    let lightest = weight(*picture.targets().first()?);
+    let lightest = weight(*view.targets().first()?);
     for source in sources {
         // The gap is too small to move even the smallest region, and the remaining sources are
         // smaller still.
-        if weight(source) - lightest <= least_difference(limits::REGION_WEIGHT_MIN.cast_signed()) {
+        if weight(source) - lightest <= min_difference(limits::REGION_WEIGHT_MIN.cast_signed()) {
             return None;
         }
-        if picture.refuses_removal(source).is_some() {
+        if view.filter_peer_source(source).is_some() {
             continue;
         }
-        for part in [Part::Pending, Part::Follower, Part::Leader] {
-            for id in draw(picture, source, part, rng) {
-                let Some(region) = picture.regions.get(id) else { continue };
-                if let Some(to) = target(picture, region, source) {
+        for role in [StoreRole::Pending, StoreRole::Follower, StoreRole::Leader] {
+            for id in sample_regions(view, source, role, rng) {
+                let Some(region) = view.regions.get(id) else { continue };
+                if let Some(to) = target(view, region, source) {
                     let change = Change::Replace { from: source, to };
                     return Some(plan(region, "balance-region", change));
                 }
@@ -59,26 +59,26 @@ pub(crate) fn balance(picture: &Picture<'_>, rng: &mut Rng) -> Option<Plan> {
 
 /// Returns the difference in store weights that must be exceeded to move a region of the given
 /// weight.
-fn least_difference(weight: i64) -> i64 {
+fn min_difference(weight: i64) -> i64 {
     if mutant!("balance_without_tolerance") { 0 } else { 2 * weight }
 }
 
 /// Returns the store that the region's peer on `source` should move to, if any.
-fn target(picture: &Picture<'_>, region: &RegionInfo, source: StoreId) -> Option<StoreId> {
-    let target = picture.lightest_target(region, source)?;
-    let difference = picture.load(source).weight - picture.load(target).weight;
-    let may_move = least_difference(region.weight()) < difference
-        && picture.is_settled(region, source)
-        && picture.is_workable(region)
-        && !picture.has_operator(region.region.id)
-        && !snapshots_wait(picture, region);
+fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Option<StoreId> {
+    let target = view.lightest_target(region, source)?;
+    let difference = view.load(source).weight - view.load(target).weight;
+    let may_move = min_difference(region.weight()) < difference
+        && view.is_settled(region, source)
+        && view.is_schedulable(region)
+        && !view.has_operator(region.region.id)
+        && !is_leader_at_snapshot_limit(view, region);
     may_move.then_some(target)
 }
 
 /// Returns whether the leader's store, which would send the new peer's snapshot, is at its snapshot
 /// limit.
-fn snapshots_wait(picture: &Picture<'_>, region: &RegionInfo) -> bool {
+fn is_leader_at_snapshot_limit(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
     let Some(leader) = region.leader else { return true };
-    let stats = picture.health.store(leader.store_id).and_then(|known| known.stats.as_ref());
-    stats.is_some_and(|stats| picture.config.max_snapshot_count <= stats.sending_snapshots)
+    let stats = view.health.store(leader.store_id).and_then(|known| known.stats.as_ref());
+    stats.is_some_and(|stats| view.config.max_snapshot_count <= stats.sending_snapshots)
 }

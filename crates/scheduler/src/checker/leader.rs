@@ -5,16 +5,16 @@
 //! since the remaining peers form a quorum even if the full store stops.
 
 use crate::{
-    cluster::{Picture, RegionInfo},
+    cluster::{ClusterView, RegionInfo},
     operator::Change,
 };
 
-pub(super) fn check(picture: &Picture<'_>, region: &RegionInfo) -> Option<(&'static str, Change)> {
+pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'static str, Change)> {
     let leader = region.leader?.store_id;
-    if region.is_joint() || !picture.health.is_full(leader) {
+    if region.is_joint() || !view.health.is_full(leader) {
         return None;
     }
-    let to = picture.best_leader(region, leader)?;
+    let to = view.best_leader(region, leader)?;
     let change = Change::TransferLeader { to };
-    picture.refuses_leader(to).is_none().then_some(("leave-full-store", change))
+    view.filter_leader_target(to).is_none().then_some(("leave-full-store", change))
 }

@@ -4,20 +4,20 @@ mod leader;
 mod replica;
 
 use crate::{
-    cluster::{Picture, RegionInfo},
+    cluster::{ClusterView, RegionInfo},
     operator::{Cause, Plan, Priority},
 };
 
 /// Returns a repair plan for the region, if it needs one. Regions that cannot be scheduled, for
 /// example for lack of a quorum, are skipped.
-pub(crate) fn check(picture: &Picture<'_>, region: &RegionInfo) -> Option<Plan> {
-    if picture.is_workable(region) { check_workable(picture, region) } else { None }
+pub(crate) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<Plan> {
+    if view.is_schedulable(region) { check_schedulable(view, region) } else { None }
 }
 
 /// Like [`check`], for a region that is already known to be schedulable.
-pub(crate) fn check_workable(picture: &Picture<'_>, region: &RegionInfo) -> Option<Plan> {
+pub(crate) fn check_schedulable(view: &ClusterView<'_>, region: &RegionInfo) -> Option<Plan> {
     // Restoring write availability takes priority over repairing replicas.
-    let found = leader::check(picture, region).or_else(|| replica::check(picture, region));
+    let found = leader::check(view, region).or_else(|| replica::check(view, region));
     let (desc, change) = found?;
     let (cause, priority) = (Cause::Replica, Priority::High);
     Some(Plan { region: region.region.id, desc, cause, priority, change })

@@ -16,101 +16,103 @@ use std::cmp::Reverse;
 use types::{Peer, PeerRole, StoreId, marks::mutant};
 
 use crate::{
-    cluster::{Liveness, Picture, RegionInfo},
+    cluster::{ClusterView, Liveness, RegionInfo},
     operator::Change,
 };
 
-pub(super) fn check(picture: &Picture<'_>, region: &RegionInfo) -> Option<(&'static str, Change)> {
-    let health = &picture.health;
+pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'static str, Change)> {
+    let health = &view.health;
     if region.is_joint() {
         let change = ("leave-joint-state", Change::LeaveJoint);
         return (!mutant!("joint_states_stay")).then_some(change);
     }
-    let is_bad = |peer: &Peer| health.is_lost(region, peer) || health.is_leaving(peer);
+    let is_bad = |peer: &Peer| health.is_lost(region, peer) || health.is_offline(peer);
     let (voters, learners): (Vec<&Peer>, Vec<&Peer>) = region
         .region
         .peers
         .iter()
         .partition(|peer| peer.role == PeerRole::Voter || mutant!("learners_are_replicas"));
-    if picture.max_replicas < voters.len() {
-        let store = worst(picture, region, &voters)?;
+    if view.max_replicas < voters.len() {
+        let store = worst(view, region, &voters)?;
         return Some(("remove-extra-replica", Change::Remove { store }));
     }
 
     let good = voters.iter().filter(|voter| !is_bad(voter)).count();
     // Select the learners to promote, with those that have caught up first.
-    let mut heirs: Vec<&Peer> = learners
+    let mut candidates: Vec<&Peer> = learners
         .iter()
         .copied()
         .filter(|learner| health.is_serving(learner.store_id) && !health.is_lost(region, learner))
         .collect();
-    heirs.sort_by_key(|heir| !health.is_healthy(region, heir));
-    heirs.truncate(picture.max_replicas - good);
-    if let Some(extra) = learners.iter().find(|learner| !heirs.contains(learner)) {
+    candidates.sort_by_key(|candidate| !health.is_healthy(region, candidate));
+    candidates.truncate(view.max_replicas - good);
+    if let Some(extra) = learners.iter().find(|learner| !candidates.contains(learner)) {
         return Some(("remove-learner", Change::Remove { store: extra.store_id }));
     }
 
-    if voters.len() < picture.max_replicas {
-        if let Some(heir) = heirs.first().filter(|heir| health.is_healthy(region, heir)) {
-            return Some(("promote-learner", Change::Promote { store: heir.store_id }));
+    if voters.len() < view.max_replicas {
+        if let Some(candidate) =
+            candidates.first().filter(|candidate| health.is_healthy(region, candidate))
+        {
+            return Some(("promote-learner", Change::Promote { store: candidate.store_id }));
         }
-        if picture.max_replicas <= voters.len() + heirs.len() {
+        if view.max_replicas <= voters.len() + candidates.len() {
             return None;
         }
-        let store = picture.best_target(region, None)?;
+        let store = view.best_target(region, None)?;
         return Some(("make-up-replica", Change::Add { store }));
     }
 
     // Replace lost voters before offline ones, which still count towards the quorum.
     let bad = voters.iter().filter(|voter| is_bad(voter));
     let Some(bad) = bad.max_by_key(|voter| health.is_lost(region, voter)) else {
-        return move_apart(picture, region);
+        return move_apart(view, region);
     };
     let desc = match health.is_lost(region, bad) {
         true => "replace-down-replica",
         false => "replace-offline-replica",
     };
-    let to = match heirs.first() {
-        Some(heir) => heir.store_id,
-        None => picture.best_target(region, Some(bad.store_id))?,
+    let to = match candidates.first() {
+        Some(candidate) => candidate.store_id,
+        None => view.best_target(region, Some(bad.store_id))?,
     };
     Some((desc, Change::Replace { from: bad.store_id, to }))
 }
 
 /// Moves a voter to another store if that improves the region's isolation.
-fn move_apart(picture: &Picture<'_>, region: &RegionInfo) -> Option<(&'static str, Change)> {
+fn move_apart(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'static str, Change)> {
     let may_move =
-        |store| picture.is_settled(region, store) && picture.refuses_removal(store).is_none();
-    let (from, to) = picture.better_place(region, may_move)?;
+        |store| view.is_settled(region, store) && view.filter_peer_source(store).is_none();
+    let (from, to) = view.better_location(region, may_move)?;
     Some(("move-to-better-location", Change::Replace { from, to }))
 }
 
 /// Returns the store of the best voter to remove, considering only removals that leave a healthy
 /// quorum. In order, it prefers a voter that is lost, on an offline store, on a disconnected store,
 /// lagging, poorly isolated, or on the most loaded store.
-fn worst(picture: &Picture<'_>, region: &RegionInfo, voters: &[&Peer]) -> Option<StoreId> {
-    let health = &picture.health;
+fn worst(view: &ClusterView<'_>, region: &RegionInfo, voters: &[&Peer]) -> Option<StoreId> {
+    let health = &view.health;
     let rank = |peer: &Peer| {
-        let weight = picture.load(peer.store_id).weight;
-        let isolation = Reverse(picture.isolation(region, peer.store_id, peer.store_id));
+        let weight = view.load(peer.store_id).weight;
+        let isolation = Reverse(view.isolation(region, peer.store_id, peer.store_id));
         if mutant!("removals_ignore_health") {
             return ([false; 4], isolation, weight);
         }
-        let is_silent = health.liveness(peer.store_id) != Liveness::Serving;
+        let is_disconnected = health.liveness(peer.store_id) != Liveness::Serving;
         let faults = [
             health.is_lost(region, peer),
-            health.is_leaving(peer),
-            is_silent,
+            health.is_offline(peer),
+            is_disconnected,
             !health.is_healthy(region, peer),
         ];
         (faults, isolation, weight)
     };
-    let may_go = |peer: &Peer| {
+    let is_removable = |peer: &Peer| {
         let rest = voters.iter().copied().filter(|other| other.id != peer.id);
         health.has_majority(region, rest) || mutant!("removals_ignore_the_majority")
     };
-    let worst = voters.iter().filter(|peer| may_go(peer)).max_by_key(|peer| rank(peer))?;
+    let worst = voters.iter().filter(|peer| is_removable(peer)).max_by_key(|peer| rank(peer))?;
     let store = worst.store_id;
-    let is_bad = health.is_lost(region, worst) || health.is_leaving(worst);
-    (is_bad || picture.refuses_removal(store).is_none()).then_some(store)
+    let is_bad = health.is_lost(region, worst) || health.is_offline(worst);
+    (is_bad || view.filter_peer_source(store).is_none()).then_some(store)
 }

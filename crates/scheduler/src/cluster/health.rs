@@ -32,10 +32,10 @@ pub(crate) enum Liveness {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Health<'a> {
     pub(super) stores: &'a BTreeMap<StoreId, KnownStore>,
-    pub(super) forgotten: &'a BTreeSet<StoreId>,
+    pub(super) purged: &'a BTreeSet<StoreId>,
     /// When this scheduler started. Liveness timeouts of unregistered stores are measured from
     /// here.
-    pub(super) began: Duration,
+    pub(super) started_at: Duration,
     pub(super) config: &'a ScheduleConfig,
     pub(super) now: Duration,
 }
@@ -48,7 +48,7 @@ impl<'a> Health<'a> {
 
     /// Returns the store's lifecycle state, or `None` if it has never registered.
     pub(crate) fn state(&self, id: StoreId) -> Option<StoreState> {
-        if self.forgotten.contains(&id) {
+        if self.purged.contains(&id) {
             return Some(StoreState::Tombstone);
         }
         self.store(id).map(|known| known.store.state)
@@ -56,17 +56,17 @@ impl<'a> Health<'a> {
 
     /// Returns the time since the store's last heartbeat or, if it has sent none, since it
     /// registered or the scheduler started.
-    fn silence(&self, store: Option<&KnownStore>) -> Duration {
-        let heard = match store {
-            Some(known) => known.heard.unwrap_or(self.now),
-            None => self.began,
+    fn time_since_seen(&self, store: Option<&KnownStore>) -> Duration {
+        let last_seen = match store {
+            Some(known) => known.last_seen.unwrap_or(self.now),
+            None => self.started_at,
         };
-        self.now.saturating_sub(heard)
+        self.now.saturating_sub(last_seen)
     }
 
     /// Returns whether the store has not been seen for `store_disconnect_time`.
-    pub(crate) fn is_silent(&self, id: StoreId) -> bool {
-        self.config.store_disconnect_time < self.silence(self.store(id))
+    pub(crate) fn is_heartbeat_overdue(&self, id: StoreId) -> bool {
+        self.config.store_disconnect_time < self.time_since_seen(self.store(id))
     }
 
     /// Returns the store's liveness. A store that has not sent its first heartbeat is disconnected,
@@ -74,13 +74,13 @@ impl<'a> Health<'a> {
     pub(crate) fn liveness(&self, id: StoreId) -> Liveness {
         // This runs several times per region check, so look the store up only once.
         let store = self.store(id);
-        let silence = self.silence(store);
-        let is_known = store.is_some_and(|known| known.stats.is_some());
-        let has_hung_up = store.is_some_and(|known| known.has_hung_up)
+        let elapsed = self.time_since_seen(store);
+        let has_stats = store.is_some_and(|known| known.stats.is_some());
+        let is_stream_closed = store.is_some_and(|known| known.is_stream_closed)
             && !mutant!("the_dead_are_offered_leaders");
-        if self.config.max_store_down_time < silence {
+        if self.config.max_store_down_time < elapsed {
             Liveness::Down
-        } else if self.config.store_disconnect_time < silence || has_hung_up || !is_known {
+        } else if self.config.store_disconnect_time < elapsed || is_stream_closed || !has_stats {
             if mutant!("silence_is_death") { Liveness::Down } else { Liveness::Disconnected }
         } else {
             Liveness::Serving
@@ -103,9 +103,10 @@ impl<'a> Health<'a> {
     /// Returns whether a peer currently counts towards a quorum, i.e. it has caught up and its
     /// store is live.
     pub(crate) fn is_healthy(&self, region: &RegionInfo, peer: &Peer) -> bool {
-        let there = matches!(self.state(peer.store_id), Some(StoreState::Up | StoreState::Offline))
-            && self.liveness(peer.store_id) == Liveness::Serving;
-        there
+        let is_store_live =
+            matches!(self.state(peer.store_id), Some(StoreState::Up | StoreState::Offline))
+                && self.liveness(peer.store_id) == Liveness::Serving;
+        is_store_live
             && !is_pending(region, peer)
             && !region.down_peers.iter().any(|(down, _)| down.id == peer.id)
     }
@@ -117,18 +118,18 @@ impl<'a> Health<'a> {
         match self.state(peer.store_id) {
             Some(StoreState::Tombstone) => true,
             None | Some(StoreState::Up | StoreState::Offline) => {
-                let given_up = self.config.max_store_down_time.as_secs();
+                let down_seconds_max = self.config.max_store_down_time.as_secs();
                 self.liveness(peer.store_id) == Liveness::Down
                     || region
                         .down_peers
                         .iter()
-                        .any(|(down, seconds)| down.id == peer.id && given_up <= *seconds)
+                        .any(|(down, seconds)| down.id == peer.id && down_seconds_max <= *seconds)
             }
         }
     }
 
     /// Returns whether the peer's store is offline, i.e. being decommissioned.
-    pub(crate) fn is_leaving(&self, peer: &Peer) -> bool {
+    pub(crate) fn is_offline(&self, peer: &Peer) -> bool {
         self.state(peer.store_id) == Some(StoreState::Offline)
     }
 

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use types::{Peer, PeerRole, StoreId};
 
-use super::{Health, Picture, RegionInfo, Store};
+use super::{ClusterView, Health, RegionInfo, Store};
 use crate::{ScheduleConfig, Scheduler};
 
 /// A store's isolation score: for each level, the number of other replicas that are in a different
@@ -34,14 +34,16 @@ impl ScheduleConfig {
 
     fn relation(&self, one: &Store, other: &Store) -> Relation {
         let labels = &self.location_labels;
-        let is_labelled = |store: &Store| labels.iter().any(|label| value(store, label).is_some());
+        let is_labelled =
+            |store: &Store| labels.iter().any(|label| label_value(store, label).is_some());
         if !is_labelled(one) || !is_labelled(other) {
             return match host(&one.address) == host(&other.address) {
                 true => Relation::Together,
                 false => Relation::ApartFrom(self.levels() - 1),
             };
         }
-        let are_apart = |label: &String| match (value(one, label), value(other, label)) {
+        let are_apart = |label: &String| match (label_value(one, label), label_value(other, label))
+        {
             (Some(one), Some(other)) => !one.eq_ignore_ascii_case(other),
             // As in PD, a missing label is assumed to match any value.
             _ => false,
@@ -58,7 +60,7 @@ impl ScheduleConfig {
 
     /// Returns how many replicas of one region these stores can hold without violating
     /// `isolation_level`.
-    pub(crate) fn places<'a>(&self, stores: impl Iterator<Item = &'a Store>) -> usize {
+    pub(crate) fn replica_capacity<'a>(&self, stores: impl Iterator<Item = &'a Store>) -> usize {
         let Some(required) = self.required_level() else { return stores.count() };
         let mut apart: Vec<&Store> = Vec::new();
         for store in stores {
@@ -74,7 +76,7 @@ impl ScheduleConfig {
     }
 }
 
-fn value<'a>(store: &'a Store, label: &str) -> Option<&'a str> {
+fn label_value<'a>(store: &'a Store, label: &str) -> Option<&'a str> {
     let labels = store.labels.iter().filter(|(_, value)| !value.is_empty());
     labels.clone().find(|(key, _)| key.eq_ignore_ascii_case(label)).map(|(_, value)| &value[..])
 }
@@ -88,13 +90,14 @@ fn host(address: &str) -> &str {
 impl Scheduler {
     /// Returns whether the region would lose its quorum if a single host failed. With location
     /// labels, this refers to the smallest configured failure domain.
-    pub fn stops_with_a_machine(&self, region: &RegionInfo) -> bool {
+    pub fn has_single_point_of_failure(&self, region: &RegionInfo) -> bool {
         let (health, config) = (self.health(), self.schedule_config());
         let voters = region.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let stores: Vec<&Store> = health.others(voters, StoreId(0)).collect();
         stores.iter().any(|store| {
-            let is_there = |other: &&&Store| config.relation(store, other) == Relation::Together;
-            stores.len() <= 2 * stores.iter().filter(is_there).count()
+            let is_colocated =
+                |other: &&&Store| config.relation(store, other) == Relation::Together;
+            stores.len() <= 2 * stores.iter().filter(is_colocated).count()
         })
     }
 }
@@ -111,7 +114,7 @@ impl Health<'_> {
     }
 }
 
-impl Picture<'_> {
+impl ClusterView<'_> {
     /// Returns how well `store` is isolated from the region's peers, ignoring the peer on `except`.
     pub(crate) fn isolation(
         &self,
@@ -134,7 +137,7 @@ impl Picture<'_> {
 
     /// Returns whether placing a peer on `store`, in place of the one on `except`, would violate
     /// `isolation_level`.
-    pub(crate) fn is_too_close(
+    pub(crate) fn violates_isolation_level(
         &self,
         region: &RegionInfo,
         store: StoreId,
@@ -147,7 +150,7 @@ impl Picture<'_> {
 
     /// Returns the source and target stores of a peer move that improves the region's isolation, or
     /// `None` if there is no such move.
-    pub(crate) fn better_place(
+    pub(crate) fn better_location(
         &self,
         region: &RegionInfo,
         may_move: impl Fn(StoreId) -> bool,
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn without_labels_a_machine_is_a_host() {
+    fn unlabelled_stores_are_compared_by_host() {
         let config = config(&[]);
         let relation = |one, other| config.relation(&store(one, &[]), &store(other, &[]));
         assert_eq!(relation("10.0.0.1:20160", "10.0.0.1:20161"), Relation::Together);
@@ -194,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_count_in_their_order_and_say_more_than_addresses() {
+    fn labels_are_compared_in_order_and_override_addresses() {
         let config = config(&["zone", "host"]);
         let relation = |one: &[(&str, &str)], other: &[(&str, &str)]| {
             config.relation(&store("a:1", one), &store("b:1", other))
@@ -203,16 +206,24 @@ mod tests {
         assert_eq!(relation(&here, &[("host", "h1"), ("zone", "Z1")]), Relation::Together);
         assert_eq!(relation(&here, &[("host", "h2"), ("zone", "z1")]), Relation::ApartFrom(1));
         assert_eq!(relation(&here, &[("host", "h1"), ("zone", "z2")]), Relation::ApartFrom(0));
-        assert_eq!(relation(&here, &[("zone", "z1")]), Relation::Together, "a missing label should match any value");
-        assert_eq!(relation(&here, &[("disk", "ssd")]), Relation::ApartFrom(1), "an unlabelled store should be located by its address");
+        assert_eq!(
+            relation(&here, &[("zone", "z1")]),
+            Relation::Together,
+            "a missing label should match any value"
+        );
+        assert_eq!(
+            relation(&here, &[("disk", "ssd")]),
+            Relation::ApartFrom(1),
+            "an unlabelled store should be located by its address"
+        );
     }
 
     #[test]
-    fn stores_of_one_zone_are_one_place_if_replicas_must_be_in_different_ones() {
+    fn isolation_level_allows_one_replica_per_zone() {
         let stores = ["a", "c", "a"].map(|zone| store("x:1", &[("zone", zone), ("host", "h")]));
         let mut config = config(&["zone", "host"]);
-        assert_eq!(config.places(stores.iter()), 3);
+        assert_eq!(config.replica_capacity(stores.iter()), 3);
         config.isolation_level = Some("zone".to_owned());
-        assert_eq!(config.places(stores.iter()), 2);
+        assert_eq!(config.replica_capacity(stores.iter()), 2);
     }
 }

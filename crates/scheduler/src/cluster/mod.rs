@@ -8,12 +8,12 @@
 //! This file only validates. Accepted updates become records, which `scheduler.rs` applies to the
 //! state. Scheduling decisions are made in `checker/` and `balance/`, based on a [`ClusterView`].
 
-mod bag;
 mod health;
 mod location;
-mod picture;
+mod region_multiset;
 mod region_tree;
 mod store;
+mod view;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,10 +26,10 @@ use types::{
 };
 
 pub(crate) use health::{Health, Liveness, is_pending};
-pub(crate) use picture::{Load, Picture};
-pub(crate) use region_tree::{Part, RegionTree, is_joint};
 pub use region_tree::{RegionInfo, StoreRegions};
+pub(crate) use region_tree::{RegionTree, StoreRole, is_joint};
 pub use store::{Store, StoreFilter, StoreInfo, StoreState, StoreStats};
+pub(crate) use view::{ClusterView, Load};
 
 use crate::{Error, Now, Result, ScheduleConfig};
 
@@ -62,10 +62,10 @@ pub(crate) struct Cluster {
     pub(crate) key_mode: Option<KeyMode>,
     pub(crate) stores: BTreeMap<StoreId, KnownStore>,
     /// The ids of purged tombstone stores, kept so that they are never accepted again.
-    pub(crate) forgotten: BTreeSet<StoreId>,
+    pub(crate) purged: BTreeSet<StoreId>,
     pub(crate) regions: RegionTree,
     /// The time of the first tick after startup. Not persisted.
-    pub(crate) began: Option<Duration>,
+    pub(crate) started_at: Option<Duration>,
 }
 
 /// A registered store's metadata and heartbeat state. Its region counts are kept in the region
@@ -80,31 +80,31 @@ pub(crate) struct KnownStore {
     pub(crate) resolved_ts: TimeStamp,
     /// The time from which liveness timeouts are measured: the last heartbeat, or when this
     /// scheduler first saw the store.
-    pub(crate) heard: Option<Duration>,
+    pub(crate) last_seen: Option<Duration>,
     /// The highest supported feature level that the store reported since the scheduler started.
-    pub(crate) knows: FeatureLevel,
+    pub(crate) supported_level: FeatureLevel,
     /// The latest incarnation of the store's data directory, or `None` if it has never reported
     /// one.
     pub(crate) incarnation: Option<Incarnation>,
     /// Whether the store's stream has closed since its last heartbeat (see
     /// [`Scheduler::store_stream_closed`](crate::Scheduler::store_stream_closed)).
-    pub(crate) has_hung_up: bool,
+    pub(crate) is_stream_closed: bool,
 }
 
 /// Whether the address in a store's registration has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Claim {
+pub(crate) enum AddressClaim {
     /// The store responded to a probe at the address, so no other store is running there.
-    Proven,
+    Verified,
     /// The address has not been verified by a probe.
-    Unproven,
+    Unverified,
 }
 
 /// The most significant change in a region heartbeat. Variants are ordered by increasing
 /// significance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum News {
-    Nothing,
+pub(crate) enum RegionUpdate {
+    Unchanged,
     /// Only sizes, traffic, or pending and down peers changed. These are not persisted, since every
     /// heartbeat repeats them.
     Statistics,
@@ -150,11 +150,11 @@ impl Cluster {
                     region.id
                 )));
             }
-            let begins_there = match &end_so_far {
+            let is_contiguous = match &end_so_far {
                 None => region.range.start.is_empty(),
                 Some(end) => !end.is_empty() && region.range.start == end,
             };
-            if !begins_there {
+            if !is_contiguous {
                 return Err(Error::invalid(format!(
                     "cannot bootstrap: region {} leaves a gap or overlaps the previous region",
                     region.id
@@ -163,9 +163,10 @@ impl Cluster {
             end_so_far = Some(region.range.end.clone());
         }
         match end_so_far {
-            Some(end) if !end.is_empty() => {
-                Err(Error::invalid(format!("cannot bootstrap: the regions of store {} do not cover the end of the key range", store.id)))
-            }
+            Some(end) if !end.is_empty() => Err(Error::invalid(format!(
+                "cannot bootstrap: the regions of store {} do not cover the end of the key range",
+                store.id
+            ))),
             _ => Ok(()),
         }
     }
@@ -176,7 +177,7 @@ impl Cluster {
         &self,
         store: Store,
         health: &Health<'_>,
-        claim: Claim,
+        claim: AddressClaim,
     ) -> Result<Vec<Store>> {
         self.check_bootstrapped()?;
         check_store_id(&store)?;
@@ -184,30 +185,31 @@ impl Cluster {
         if health.state(store.id) == Some(StoreState::Tombstone) {
             return Err(Error::StoreTombstone { id: store.id });
         }
-        let (mut changed, mut was_only_away) = (Vec::new(), false);
+        let (mut changed, mut is_disk_restored) = (Vec::new(), false);
         let others =
             self.stores.values().map(|known| &known.store).filter(|other| other.id != store.id);
         for other in others.filter(|other| other.state != StoreState::Tombstone) {
             // Stores may swap addresses, so the previous holder may come back elsewhere, even if it
             // has no regions.
             let has_moved = known.is_some_and(|known| known.address != store.address);
-            if other.address != store.address || (has_moved && claim == Claim::Proven) {
+            if other.address != store.address || (has_moved && claim == AddressClaim::Verified) {
                 continue;
             }
             // A machine that lost its disk comes back with a new store id.
-            let holds_nothing = self.regions.of_store(other.id).regions == 0;
-            let is_empty = holds_nothing && health.is_silent(other.id);
-            was_only_away |= claim == Claim::Proven && holds_nothing && store.id < other.id;
+            let has_no_regions = self.regions.of_store(other.id).regions == 0;
+            let is_empty = has_no_regions && health.is_heartbeat_overdue(other.id);
+            is_disk_restored |=
+                claim == AddressClaim::Verified && has_no_regions && store.id < other.id;
             let state = match claim {
                 // The old store has no data to lose.
                 _ if is_empty => StoreState::Tombstone,
                 // An existing store at a new address does not imply that the old one is lost. It
                 // may come back elsewhere.
-                Claim::Proven if known.is_some() => continue,
+                AddressClaim::Verified if known.is_some() => continue,
                 // The old store's disk is gone, so move its replicas without waiting for it to be
                 // declared down.
-                Claim::Proven => StoreState::Offline,
-                Claim::Unproven => {
+                AddressClaim::Verified => StoreState::Offline,
+                AddressClaim::Unverified => {
                     return Err(Error::AddressTaken { address: store.address, owner: other.id });
                 }
             };
@@ -220,7 +222,7 @@ impl Cluster {
         // store at the same address. That means the machine was started without its disk and now
         // has it back.
         let state = match known {
-            Some(known) if !was_only_away => known.state,
+            Some(known) if !is_disk_restored => known.state,
             _ => store.state,
         };
         let store = Store { state, ..store };
@@ -232,14 +234,14 @@ impl Cluster {
 
     /// Returns the health of stores and peers at time `now`.
     pub(crate) fn health<'a>(&'a self, config: &'a ScheduleConfig, now: Duration) -> Health<'a> {
-        let began = self.began.unwrap_or(now);
-        Health { stores: &self.stores, forgotten: &self.forgotten, began, config, now }
+        let started_at = self.started_at.unwrap_or(now);
+        Health { stores: &self.stores, purged: &self.purged, started_at, config, now }
     }
 
     /// Returns the store that sent a request, or an error if it is unknown or a tombstone.
     pub(crate) fn check_reporting_store(&mut self, id: StoreId) -> Result<&mut KnownStore> {
         self.check_bootstrapped()?;
-        if self.forgotten.contains(&id) {
+        if self.purged.contains(&id) {
             return Err(Error::StoreTombstone { id });
         }
         let known = self.stores.get_mut(&id).ok_or(Error::StoreNotFound { id })?;
@@ -250,7 +252,7 @@ impl Cluster {
     }
 
     /// Validates a region heartbeat, rejecting stale ones, and returns what it changes.
-    pub(crate) fn check_region_heartbeat(&mut self, report: &RegionInfo) -> Result<News> {
+    pub(crate) fn check_region_heartbeat(&mut self, report: &RegionInfo) -> Result<RegionUpdate> {
         self.check_bootstrapped()?;
         let region = &report.region;
         check_region(region)?;
@@ -281,7 +283,7 @@ impl Cluster {
             for other in
                 self.regions.overlapping(&region.range).filter(|other| other.region.id != region.id)
             {
-                if is_overtaken(region.epoch, other.region.epoch)
+                if is_superseded(region.epoch, other.region.epoch)
                     && !mutant!("stale_reports_replace_others")
                 {
                     return Err(stale(&other.region));
@@ -289,11 +291,13 @@ impl Cluster {
             }
         }
         Ok(match known {
-            Some(known) if **known == *report && reported_at.flatten().is_some() => News::Nothing,
-            Some(known) if known.region != *region => News::Region,
-            Some(known) if known.leader != report.leader => News::Leader,
-            Some(_) => News::Statistics,
-            None => News::Region,
+            Some(known) if **known == *report && reported_at.flatten().is_some() => {
+                RegionUpdate::Unchanged
+            }
+            Some(known) if known.region != *region => RegionUpdate::Region,
+            Some(known) if known.leader != report.leader => RegionUpdate::Leader,
+            Some(_) => RegionUpdate::Statistics,
+            None => RegionUpdate::Region,
         })
     }
 
@@ -303,7 +307,7 @@ impl Cluster {
             stats: known.stats.clone(),
             last_heartbeat: known.last_heartbeat,
             resolved_ts: known.resolved_ts,
-            has_hung_up: known.has_hung_up,
+            is_stream_closed: known.is_stream_closed,
             regions: self.regions.of_store(known.store.id),
         }
     }
@@ -320,7 +324,7 @@ pub(crate) fn is_behind(epoch: RegionEpoch, known: RegionEpoch) -> bool {
 /// Keys move between regions only through splits and merges, which raise the version above that of
 /// all regions involved. `conf_ver` only breaks ties, because it is meaningful only within one
 /// region. A merge target may have a lower `conf_ver` than its source and must still be accepted.
-fn is_overtaken(epoch: RegionEpoch, other: RegionEpoch) -> bool {
+fn is_superseded(epoch: RegionEpoch, other: RegionEpoch) -> bool {
     (epoch.version, epoch.conf_ver) < (other.version, other.conf_ver)
 }
 
@@ -335,13 +339,19 @@ fn check_region(region: &Region) -> Result<()> {
     }
     if region.range.is_empty() {
         let (start, end) = (key::display(start), key::display(end));
-        return Err(Error::invalid(format!("region {} has an empty key range [{start}, {end})", region.id)));
+        return Err(Error::invalid(format!(
+            "region {} has an empty key range [{start}, {end})",
+            region.id
+        )));
     }
     if region.peers.is_empty() {
         return Err(Error::invalid(format!("region {} has no peers", region.id)));
     }
     if region.peers.iter().any(|peer| peer.id == PeerId(0) || peer.store_id == StoreId(0)) {
-        return Err(Error::invalid(format!("region {} has a peer with a zero peer id or store id", region.id)));
+        return Err(Error::invalid(format!(
+            "region {} has a peer with a zero peer id or store id",
+            region.id
+        )));
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use std::{
 
 use types::{Bytes, KeyRange, Peer, PeerRole, Region, RegionId, StoreId, limits, marks::mutant};
 
-use super::bag::Bag;
+use super::region_multiset::RegionMultiset;
 
 /// A region's metadata and the statistics from its last heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub struct StoreRegions {
 
 /// The role that a store has in a region, used to sample regions for balancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Part {
+pub(crate) enum StoreRole {
     /// The store has the region's leader.
     Leader,
     /// The store has a voter that is not the leader.
@@ -101,15 +101,15 @@ pub(crate) enum Part {
 /// The cached regions, indexed by start key, region id and store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegionTree {
-    by_start: BTreeMap<Bytes, Known>,
+    by_start: BTreeMap<Bytes, CachedRegion>,
     start_by_id: HashMap<RegionId, Bytes>,
-    by_store: BTreeMap<StoreId, Held>,
+    by_store: BTreeMap<StoreId, StoreIndex>,
     /// The number of regions that have sent a heartbeat since the scheduler started.
     reported: usize,
 }
 
 #[derive(Clone, Debug)]
-struct Known {
+struct CachedRegion {
     info: Arc<RegionInfo>,
     /// The time of the last heartbeat, or `None` if the region has not sent one since it was loaded
     /// from the log or a split report.
@@ -118,21 +118,21 @@ struct Known {
 
 /// Per-store aggregates and region indexes.
 #[derive(Clone, Debug, Default)]
-struct Held {
+struct StoreIndex {
     counts: StoreRegions,
     /// The total weight of the store's regions.
     weight: i64,
     /// The number of the store's regions that have sent a heartbeat since the scheduler started.
     reported: u64,
-    leaders: Bag,
-    followers: Bag,
-    pending: Bag,
+    leaders: RegionMultiset,
+    followers: RegionMultiset,
+    pending: RegionMultiset,
 }
 
 impl RegionTree {
     /// Returns the region with the given id.
     pub(crate) fn get(&self, id: RegionId) -> Option<&Arc<RegionInfo>> {
-        self.known(id).map(|known| &known.info)
+        self.cached(id).map(|cached| &cached.info)
     }
 
     /// Returns the region with the given id and the time of its last heartbeat.
@@ -140,16 +140,16 @@ impl RegionTree {
         &self,
         id: RegionId,
     ) -> Option<(&Arc<RegionInfo>, Option<Duration>)> {
-        self.known(id).map(|known| (&known.info, known.reported_at))
+        self.cached(id).map(|cached| (&cached.info, cached.reported_at))
     }
 
     /// Returns the time of the region's last heartbeat, or `None` if it has not sent one since the
     /// scheduler started.
     pub(crate) fn reported_at(&self, id: RegionId) -> Option<Duration> {
-        self.known(id)?.reported_at
+        self.cached(id)?.reported_at
     }
 
-    fn known(&self, id: RegionId) -> Option<&Known> {
+    fn cached(&self, id: RegionId) -> Option<&CachedRegion> {
         let start = self.start_by_id.get(&id)?;
         Some(self.by_start.get(start).expect("the id and key indexes should be consistent"))
     }
@@ -157,16 +157,16 @@ impl RegionTree {
     /// Returns the region that contains `key`.
     pub(crate) fn find(&self, key: &[u8]) -> Option<&Arc<RegionInfo>> {
         let up_to_key = (Bound::Unbounded, Bound::Included(key));
-        let (_, known) = self.by_start.range::<[u8], _>(up_to_key).next_back()?;
-        known.info.region.range.contains(key).then_some(&known.info)
+        let (_, cached) = self.by_start.range::<[u8], _>(up_to_key).next_back()?;
+        cached.info.region.range.contains(key).then_some(&cached.info)
     }
 
     /// Returns the region immediately before the one that contains `key`.
     pub(crate) fn find_previous(&self, key: &[u8]) -> Option<&Arc<RegionInfo>> {
         let start = &self.find(key)?.region.range.start;
         let before = (Bound::Unbounded, Bound::Excluded(&start[..]));
-        let (_, known) = self.by_start.range::<[u8], _>(before).next_back()?;
-        (known.info.region.range.end == start).then_some(&known.info)
+        let (_, cached) = self.by_start.range::<[u8], _>(before).next_back()?;
+        (cached.info.region.range.end == start).then_some(&cached.info)
     }
 
     /// Returns the regions that overlap `range` in key order. The first one may start before the
@@ -179,7 +179,7 @@ impl RegionTree {
         let end = range.end.clone();
         self.by_start
             .range(start..)
-            .map(|(_, known)| &known.info)
+            .map(|(_, cached)| &cached.info)
             .take_while(move |info| end.is_empty() || info.region.range.start < end)
     }
 
@@ -190,13 +190,13 @@ impl RegionTree {
         key: &[u8],
     ) -> impl Iterator<Item = (&Arc<RegionInfo>, Option<Duration>)> {
         let from_key = (Bound::Included(key), Bound::Unbounded);
-        let known = self.by_start.range::<[u8], _>(from_key).map(|(_, known)| known);
-        known.map(|known| (&known.info, known.reported_at))
+        let cached = self.by_start.range::<[u8], _>(from_key).map(|(_, cached)| cached);
+        cached.map(|cached| (&cached.info, cached.reported_at))
     }
 
     /// Returns all regions in key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<RegionInfo>> {
-        self.by_start.values().map(|known| &known.info)
+        self.by_start.values().map(|cached| &cached.info)
     }
 
     /// Returns the number of cached regions.
@@ -226,25 +226,25 @@ impl RegionTree {
 
     /// Returns the region counts and sizes of `store`.
     pub(crate) fn of_store(&self, store: StoreId) -> StoreRegions {
-        self.by_store.get(&store).map(|held| held.counts).unwrap_or_default()
+        self.by_store.get(&store).map(|index| index.counts).unwrap_or_default()
     }
 
     /// Returns the total weight of the regions on `store`.
     pub(crate) fn weight_of(&self, store: StoreId) -> i64 {
-        self.by_store.get(&store).map_or(0, |held| held.weight)
+        self.by_store.get(&store).map_or(0, |index| index.weight)
     }
 
     /// Returns the number of regions on `store` that have sent a heartbeat since the scheduler
     /// started.
     pub(crate) fn reported_of(&self, store: StoreId) -> u64 {
-        self.by_store.get(&store).map_or(0, |held| held.reported)
+        self.by_store.get(&store).map_or(0, |index| index.reported)
     }
 
     /// Returns the regions in which `store` has the given role, in arbitrary order.
-    pub(crate) fn on_store(&self, store: StoreId, part: Part) -> &[RegionId] {
+    pub(crate) fn on_store(&self, store: StoreId, role: StoreRole) -> &[RegionId] {
         match self.by_store.get(&store) {
             None => &[],
-            Some(held) => held.bag(part).as_slice(),
+            Some(index) => index.regions(role).as_slice(),
         }
     }
 
@@ -254,7 +254,7 @@ impl RegionTree {
     pub(crate) fn put(&mut self, info: RegionInfo, reported_at: Option<Duration>) {
         let range = &info.region.range;
         assert!(!range.is_empty(), "region key range must not be empty");
-        if self.has_only_another_size(&info) {
+        if self.is_stats_only_update(&info) {
             return self.resize(info, reported_at);
         }
         let mut replaced: Vec<RegionId> =
@@ -269,27 +269,30 @@ impl RegionTree {
         for id in replaced {
             self.remove(id);
         }
-        let known = Known { info: Arc::new(info), reported_at };
-        self.count(&known, Change::Add);
-        let region = &known.info.region;
+        let cached = CachedRegion { info: Arc::new(info), reported_at };
+        self.count(&cached, Change::Add);
+        let region = &cached.info.region;
         self.start_by_id.insert(region.id, region.range.start.clone());
-        self.by_start.insert(region.range.start.clone(), known);
+        self.by_start.insert(region.range.start.clone(), cached);
     }
 
     /// Returns whether the region's metadata, leader and pending peers are unchanged, so that only
     /// the sizes need updating. This is true of most heartbeats.
-    fn has_only_another_size(&self, info: &RegionInfo) -> bool {
-        self.known(info.region.id).is_some_and(|Known { info: known, .. }| {
-            known.region == info.region
-                && known.leader == info.leader
-                && known.pending_peers == info.pending_peers
+    fn is_stats_only_update(&self, info: &RegionInfo) -> bool {
+        self.cached(info.region.id).is_some_and(|CachedRegion { info: cached, .. }| {
+            cached.region == info.region
+                && cached.leader == info.leader
+                && cached.pending_peers == info.pending_peers
         })
     }
 
     fn resize(&mut self, info: RegionInfo, reported_at: Option<Duration>) {
-        let known = self.by_start.get_mut(&info.region.range.start).expect("the resized region should be cached");
-        let new = Known { info: Arc::new(info), reported_at };
-        let old = std::mem::replace(known, new.clone());
+        let cached = self
+            .by_start
+            .get_mut(&info.region.range.start)
+            .expect("the resized region should be cached");
+        let new = CachedRegion { info: Arc::new(info), reported_at };
+        let old = std::mem::replace(cached, new.clone());
         self.count_size(&old, Change::Remove);
         self.count_size(&new, Change::Add);
     }
@@ -297,39 +300,41 @@ impl RegionTree {
     /// Updates the heartbeat time of a region whose heartbeat contained no changes.
     pub(crate) fn touch(&mut self, id: RegionId, now: Duration) {
         let Some(start) = self.start_by_id.get(&id) else { return };
-        let known = self.by_start.get_mut(start).expect("the id and key indexes should be consistent");
-        assert!(known.reported_at.is_some(), "a region's first heartbeat must go through `put`");
-        known.reported_at = Some(now);
+        let cached =
+            self.by_start.get_mut(start).expect("the id and key indexes should be consistent");
+        assert!(cached.reported_at.is_some(), "a region's first heartbeat must go through `put`");
+        cached.reported_at = Some(now);
     }
 
     /// Sets the time of all heartbeats received before the first tick to `now`.
-    pub(crate) fn begin_time(&mut self, now: Duration) {
-        for known in self.by_start.values_mut() {
-            known.reported_at = known.reported_at.map(|_| now);
+    pub(crate) fn init_heartbeat_times(&mut self, now: Duration) {
+        for cached in self.by_start.values_mut() {
+            cached.reported_at = cached.reported_at.map(|_| now);
         }
     }
 
     fn remove(&mut self, id: RegionId) {
         let Some(start) = self.start_by_id.remove(&id) else { return };
-        let known = self.by_start.remove(&start).expect("the id and key indexes should be consistent");
-        self.count(&known, Change::Remove);
+        let cached =
+            self.by_start.remove(&start).expect("the id and key indexes should be consistent");
+        self.count(&cached, Change::Remove);
     }
 
     /// Adds a region to, or subtracts it from, the aggregates of its stores.
-    fn count(&mut self, known: &Known, change: Change) {
+    fn count(&mut self, cached: &CachedRegion, change: Change) {
         // A store's entry is dropped when its counts reach zero, so add the counts first and
         // subtract them last.
         if change == Change::Add {
-            self.count_parts(&known.info, change);
+            self.count_roles(&cached.info, change);
         }
-        self.count_size(known, change);
+        self.count_size(cached, change);
         if change == Change::Remove {
-            self.count_parts(&known.info, change);
+            self.count_roles(&cached.info, change);
         }
     }
 
-    fn count_size(&mut self, known: &Known, change: Change) {
-        let Known { info, reported_at } = known;
+    fn count_size(&mut self, cached: &CachedRegion, change: Change) {
+        let CachedRegion { info, reported_at } = cached;
         let (bytes, weight) = (info.approximate_size, info.weight());
         let reported = u64::from(reported_at.is_some());
         match change {
@@ -337,54 +342,54 @@ impl RegionTree {
             Change::Remove => self.reported -= usize::from(reported_at.is_some()),
         }
         for peer in &info.region.peers {
-            self.adjust(peer.store_id, |held| {
-                held.counts.region_bytes = change.of(held.counts.region_bytes, bytes);
+            self.adjust(peer.store_id, |index| {
+                index.counts.region_bytes = change.apply(index.counts.region_bytes, bytes);
                 match change {
-                    Change::Add => held.weight += weight,
-                    Change::Remove => held.weight -= weight,
+                    Change::Add => index.weight += weight,
+                    Change::Remove => index.weight -= weight,
                 }
-                held.reported = change.of(held.reported, reported);
+                index.reported = change.apply(index.reported, reported);
             });
         }
         if let Some(leader) = &info.leader {
-            self.adjust(leader.store_id, |held| {
-                held.counts.leader_bytes = change.of(held.counts.leader_bytes, bytes);
+            self.adjust(leader.store_id, |index| {
+                index.counts.leader_bytes = change.apply(index.counts.leader_bytes, bytes);
             });
         }
     }
 
-    fn count_parts(&mut self, info: &RegionInfo, change: Change) {
+    fn count_roles(&mut self, info: &RegionInfo, change: Change) {
         let id = info.region.id;
         for peer in &info.region.peers {
-            let part = if info.is_led_by(peer.store_id) {
-                Some(Part::Leader)
+            let role = if info.is_led_by(peer.store_id) {
+                Some(StoreRole::Leader)
             } else {
-                (peer.role != PeerRole::Learner).then_some(Part::Follower)
+                (peer.role != PeerRole::Learner).then_some(StoreRole::Follower)
             };
-            self.adjust(peer.store_id, |held| {
-                held.counts.regions = change.of(held.counts.regions, 1);
-                if let Some(part) = part {
-                    held.bag_mut(part).change(id, change);
+            self.adjust(peer.store_id, |index| {
+                index.counts.regions = change.apply(index.counts.regions, 1);
+                if let Some(role) = role {
+                    index.regions_mut(role).change(id, change);
                 }
             });
         }
         if let Some(leader) = &info.leader {
-            self.adjust(leader.store_id, |held| {
-                held.counts.leaders = change.of(held.counts.leaders, 1);
+            self.adjust(leader.store_id, |index| {
+                index.counts.leaders = change.apply(index.counts.leaders, 1);
             });
         }
         for peer in &info.pending_peers {
-            self.adjust(peer.store_id, |held| {
-                held.counts.pending = change.of(held.counts.pending, 1);
-                held.pending.change(id, change);
+            self.adjust(peer.store_id, |index| {
+                index.counts.pending = change.apply(index.counts.pending, 1);
+                index.pending.change(id, change);
             });
         }
     }
 
-    fn adjust(&mut self, store: StoreId, adjust: impl FnOnce(&mut Held)) {
-        let held = self.by_store.entry(store).or_default();
-        adjust(held);
-        if held.counts == StoreRegions::default() {
+    fn adjust(&mut self, store: StoreId, adjust: impl FnOnce(&mut StoreIndex)) {
+        let index = self.by_store.entry(store).or_default();
+        adjust(index);
+        if index.counts == StoreRegions::default() {
             self.by_store.remove(&store);
         }
     }
@@ -400,28 +405,28 @@ pub(super) enum Change {
 impl Change {
     /// Adds `amount` to `sum` or subtracts it. Sizes come from stores unchecked, so this wraps on
     /// overflow, which keeps subtraction the inverse of addition.
-    fn of(self, sum: u64, part: u64) -> u64 {
+    fn apply(self, sum: u64, amount: u64) -> u64 {
         match self {
-            Change::Add => sum.wrapping_add(part),
-            Change::Remove => sum.wrapping_sub(part),
+            Change::Add => sum.wrapping_add(amount),
+            Change::Remove => sum.wrapping_sub(amount),
         }
     }
 }
 
-impl Held {
-    fn bag(&self, part: Part) -> &Bag {
-        match part {
-            Part::Leader => &self.leaders,
-            Part::Follower => &self.followers,
-            Part::Pending => &self.pending,
+impl StoreIndex {
+    fn regions(&self, role: StoreRole) -> &RegionMultiset {
+        match role {
+            StoreRole::Leader => &self.leaders,
+            StoreRole::Follower => &self.followers,
+            StoreRole::Pending => &self.pending,
         }
     }
 
-    fn bag_mut(&mut self, part: Part) -> &mut Bag {
-        match part {
-            Part::Leader => &mut self.leaders,
-            Part::Follower => &mut self.followers,
-            Part::Pending => &mut self.pending,
+    fn regions_mut(&mut self, role: StoreRole) -> &mut RegionMultiset {
+        match role {
+            StoreRole::Leader => &mut self.leaders,
+            StoreRole::Follower => &mut self.followers,
+            StoreRole::Pending => &mut self.pending,
         }
     }
 }
@@ -468,11 +473,15 @@ mod tests {
     }
 
     #[test]
-    fn a_region_takes_the_place_of_what_it_overlaps() {
+    fn insert_evicts_overlapping_regions() {
         let mut tree = RegionTree::default();
         tree.put(info(1, "", ""), None);
         tree.put(info(2, "m", ""), None);
-        assert_eq!(ids(tree.iter()), [2], "the parent region should be evicted until its next heartbeat");
+        assert_eq!(
+            ids(tree.iter()),
+            [2],
+            "the parent region should be evicted until its next heartbeat"
+        );
         tree.put(info(1, "", "m"), None);
         assert_eq!(ids(tree.iter()), [1, 2]);
         tree.put(info(1, "", ""), None);
@@ -482,7 +491,7 @@ mod tests {
 
     /// Compares the tree with a linearly searched list.
     #[test]
-    fn random_regions_match_a_list() {
+    fn random_inserts_match_reference_model() {
         let mut rng = Rng::new(42);
         for _ in 0..200 {
             let mut tree = RegionTree::default();

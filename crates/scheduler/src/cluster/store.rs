@@ -82,9 +82,7 @@ impl Store {
         ] {
             out.bytes(text.as_bytes());
         }
-        out.u32(
-            u32::try_from(self.labels.len()).expect("label count should fit in a u32"),
-        );
+        out.u32(u32::try_from(self.labels.len()).expect("label count should fit in a u32"));
         for (key, value) in &self.labels {
             out.bytes(key.as_bytes()).bytes(value.as_bytes());
         }
@@ -163,7 +161,7 @@ pub struct StoreInfo {
     /// not reported one.
     pub resolved_ts: TimeStamp,
     /// Whether the store's region heartbeat stream has closed since its last heartbeat.
-    pub has_hung_up: bool,
+    pub is_stream_closed: bool,
     /// The store's region counts and sizes, aggregated from region heartbeats.
     pub regions: StoreRegions,
 }

@@ -36,12 +36,12 @@ pub enum Task {
     /// Appends Raft entries and a hard state to a group member's log.
     Write(Write),
     /// Replaces the log with a snapshot.
-    Replace(Box<State>),
+    Replace(Box<SnapshotTask>),
 }
 
 /// A snapshot to be written in place of the log.
 #[derive(Debug)]
-pub struct State {
+pub struct SnapshotTask {
     records: Vec<Record>,
     position: LogPosition,
     /// For a group member, the snapshot's Raft metadata and the Raft state that follows the
@@ -54,7 +54,7 @@ pub struct State {
 /// The result of a completed task.
 #[derive(Debug, Default)]
 #[must_use = "must be passed to `Replicated::task_done`"]
-pub struct Done {
+pub struct TaskResult {
     /// The encoded snapshot to send, if another member is waiting for it.
     encoded: Option<Bytes>,
 }
@@ -74,28 +74,28 @@ impl Task {
     ///
     /// # Errors
     /// Returns the same errors as [`Storage::append`].
-    pub fn perform(self, storage: &mut Storage) -> engine::Result<Done> {
+    pub fn perform(self, storage: &mut Storage) -> engine::Result<TaskResult> {
         let state = match self {
-            Task::Append(batch) => return storage.append(batch).map(|()| Done::default()),
-            Task::Write(write) => return storage.write(&write).map(|()| Done::default()),
+            Task::Append(batch) => return storage.append(batch).map(|()| TaskResult::default()),
+            Task::Write(write) => return storage.write(&write).map(|()| TaskResult::default()),
             Task::Replace(state) => state,
         };
-        let State { records, position, group, is_awaited } = *state;
+        let SnapshotTask { records, position, group, is_awaited } = *state;
         match &group {
             None => storage.put_snapshot(&records, position)?,
             Some((meta, rest)) => storage.put_group_snapshot(meta, &records, position, rest)?,
         }
-        Ok(Done { encoded: is_awaited.then(|| encode_state(&records, position)) })
+        Ok(TaskResult { encoded: is_awaited.then(|| encode_state(&records, position)) })
     }
 }
 
 /// Raft `Ready`s that are not yet persisted, and the messages to send once they are.
 #[derive(Debug, Default)]
-pub(super) struct Unwritten {
+pub(super) struct Unpersisted {
     /// The number of the last `Ready`.
     number: u64,
     /// The records to append, if the member is standalone.
-    facts: Option<Batch>,
+    records: Option<Batch>,
     /// Whether a group member must write to disk for these `Ready`s.
     must_write: bool,
     /// The index of the first entry to write.
@@ -114,22 +114,22 @@ pub(super) struct Installed {
 
 /// The disk write that is in flight.
 #[derive(Debug)]
-pub(super) enum UnderWay {
+pub(super) enum InFlight {
     /// A write of pending `Ready`s.
-    Readies(Unwritten),
+    Readies(Unpersisted),
     /// A checkpoint at `meta`. If `converts_to_group` is set, it converts a standalone member to a
     /// group member.
-    Checkpoint { meta: SnapshotMeta, begins_group: bool },
+    Checkpoint { meta: SnapshotMeta, converts_to_group: bool },
 }
 
 /// The reasons for taking a checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Reasons {
+pub(super) struct CheckpointReasons {
     pub(super) log_is_long: bool,
     /// Another member needs a snapshot.
     pub(super) is_awaited: bool,
     /// A standalone member is about to add other members and must switch to the group format.
-    pub(super) begins_group: bool,
+    pub(super) converts_to_group: bool,
 }
 
 /// A copy of the state that is waiting to be written as a snapshot.
@@ -141,9 +141,9 @@ pub(super) struct Checkpoint {
     position: LogPosition,
     /// The snapshot's Raft metadata. Set once the entry at `index` is applied.
     meta: Option<SnapshotMeta>,
-    reasons: Reasons,
+    reasons: CheckpointReasons,
     /// The commit index at the last check, and the number of ticks for which it has not advanced.
-    stands: (u64, u32),
+    stall: (u64, u32),
 }
 
 impl Replicated {
@@ -153,7 +153,7 @@ impl Replicated {
     /// # Errors
     /// Any error is fatal, and the member must stop.
     pub fn next_task(&mut self, now: Now) -> Result<Option<Task>> {
-        if self.under_way.is_some() || self.is_over {
+        if self.in_flight.is_some() || self.needs_reload {
             return Ok(None);
         }
         if let Some(task) = self.take_checkpoint() {
@@ -161,25 +161,29 @@ impl Replicated {
         }
         self.propose();
         self.begin_checkpoint();
-        self.settle(now)?;
-        if self.is_over {
+        self.drain_ready(now)?;
+        if self.needs_reload {
             return Ok(None);
         }
-        let Some(mut unwritten) = self.unwritten.take() else { return Ok(self.take_checkpoint()) };
+        let Some(mut unpersisted) = self.unpersisted.take() else {
+            return Ok(self.take_checkpoint());
+        };
         let log = self.node.storage();
-        let task = match (unwritten.facts.take(), &unwritten.installed) {
+        let task = match (unpersisted.records.take(), &unpersisted.installed) {
             (Some(batch), _) => Task::Append(batch),
             (None, None) => {
-                Task::Write(log.after(unwritten.from.map_or(u64::MAX, |from| from - 1)))
+                Task::Write(log.after(unpersisted.from.map_or(u64::MAX, |from| from - 1)))
             }
-            (None, Some(Installed { meta, records, position })) => Task::Replace(Box::new(State {
-                records: records.clone(),
-                position: *position,
-                group: Some((meta.clone(), log.after(meta.index))),
-                is_awaited: false,
-            })),
+            (None, Some(Installed { meta, records, position })) => {
+                Task::Replace(Box::new(SnapshotTask {
+                    records: records.clone(),
+                    position: *position,
+                    group: Some((meta.clone(), log.after(meta.index))),
+                    is_awaited: false,
+                }))
+            }
         };
-        self.under_way = Some(UnderWay::Readies(unwritten));
+        self.in_flight = Some(InFlight::Readies(unpersisted));
         Ok(Some(task))
     }
 
@@ -188,14 +192,15 @@ impl Replicated {
     pub fn has_task(&self) -> bool {
         let is_reached =
             self.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.meta.is_some());
-        let has_reason = self.reasons != Reasons::default() || self.node.storage().has_wish();
-        let is_wanted = has_reason && self.checkpoint.is_none();
-        self.under_way.is_none()
-            && !self.is_over
+        let has_reason = self.checkpoint_reasons != CheckpointReasons::default()
+            || self.node.storage().is_snapshot_requested();
+        let needs_checkpoint = has_reason && self.checkpoint.is_none();
+        self.in_flight.is_none()
+            && !self.needs_reload
             && (!self.batch.is_empty()
-                || self.unwritten.is_some()
+                || self.unpersisted.is_some()
                 || is_reached
-                || is_wanted
+                || needs_checkpoint
                 || self.node.has_ready())
     }
 
@@ -203,23 +208,23 @@ impl Replicated {
     ///
     /// # Errors
     /// Any error is fatal, and the member must stop.
-    pub fn task_done(&mut self, done: Done, now: Now) -> Result<()> {
-        match self.under_way.take().expect("a task should be in flight") {
-            UnderWay::Readies(unwritten) => self.confirm(unwritten),
-            UnderWay::Checkpoint { meta, begins_group } => {
-                self.is_alone &= !begins_group;
+    pub fn task_done(&mut self, done: TaskResult, now: Now) -> Result<()> {
+        match self.in_flight.take().expect("a task should be in flight") {
+            InFlight::Readies(unpersisted) => self.confirm(unpersisted),
+            InFlight::Checkpoint { meta, converts_to_group } => {
+                self.is_standalone &= !converts_to_group;
                 if let Some(data) = done.encoded {
                     self.node.storage_mut().keep_snapshot(Snapshot { meta, data });
-                    self.node.snapshot_made();
+                    self.node.report_snapshot_generated();
                 }
             }
         }
-        self.settle(now)
+        self.drain_ready(now)
     }
 
     /// Requests a checkpoint to compact the log.
-    pub fn shorten_log(&mut self) {
-        self.reasons.log_is_long = true;
+    pub fn request_compaction(&mut self) {
+        self.checkpoint_reasons.log_is_long = true;
     }
 
     /// Queues a `Ready` for persistence, along with the messages that must wait for it.
@@ -235,32 +240,33 @@ impl Replicated {
         if !must_sync && ready.messages_after_persist.is_empty() {
             return Ok(());
         }
-        let unwritten = self.unwritten.get_or_insert_default();
+        let unpersisted = self.unpersisted.get_or_insert_default();
         if installed.is_some() {
-            (unwritten.installed, unwritten.from) = (installed, None);
+            (unpersisted.installed, unpersisted.from) = (installed, None);
         }
-        unwritten.number = number;
-        unwritten.must_write |= must_sync && !self.is_alone;
-        unwritten.from = unwritten.from.into_iter().chain(first).min();
-        unwritten.messages.extend(ready.messages_after_persist);
+        unpersisted.number = number;
+        unpersisted.must_write |= must_sync && !self.is_standalone;
+        unpersisted.from = unpersisted.from.into_iter().chain(first).min();
+        unpersisted.messages.extend(ready.messages_after_persist);
         Ok(())
     }
 
     /// Marks the queued `Ready`s as persisted if they need no disk write and no task is in flight.
     /// Returns whether it did.
     pub(super) fn confirm_without_disk(&mut self) -> bool {
-        if self.under_way.is_some() || self.is_over {
+        if self.in_flight.is_some() || self.needs_reload {
             return false;
         }
-        let needs_no_disk =
-            |unwritten: &mut Unwritten| !unwritten.must_write && unwritten.facts.is_none();
-        let unwritten = self.unwritten.take_if(needs_no_disk);
-        unwritten.map(|unwritten| self.confirm(unwritten)).is_some()
+        let needs_no_disk = |unpersisted: &mut Unpersisted| {
+            !unpersisted.must_write && unpersisted.records.is_none()
+        };
+        let unpersisted = self.unpersisted.take_if(needs_no_disk);
+        unpersisted.map(|unpersisted| self.confirm(unpersisted)).is_some()
     }
 
-    fn confirm(&mut self, unwritten: Unwritten) {
-        self.node.persisted(unwritten.number);
-        self.messages.extend(unwritten.messages);
+    fn confirm(&mut self, unpersisted: Unpersisted) {
+        self.node.persisted(unpersisted.number);
+        self.messages.extend(unpersisted.messages);
     }
 
     /// Proposes the accumulated records as one entry. A standalone member writes them to disk as a
@@ -268,40 +274,44 @@ impl Replicated {
     pub(super) fn propose(&mut self) {
         // Raft rejects proposals during a leader transfer. Keep the batch, because the transfer may
         // be aborted.
-        let can_propose = self.serves() && self.node.propose_batch([]).is_ok();
+        let can_propose = self.is_serving() && self.node.propose_batch([]).is_ok();
         if self.batch.is_empty() || !can_propose {
             return;
         }
         let end = self.batch.end();
         let batch = std::mem::replace(&mut self.batch, Batch::new(end));
-        let data = if self.is_alone {
-            self.unwritten.get_or_insert_default().facts = Some(batch);
+        let data = if self.is_standalone {
+            self.unpersisted.get_or_insert_default().records = Some(batch);
             Bytes::new()
         } else {
             batch.into_data().into()
         };
-        let (index, _) = self.node.propose(data).expect("the leader should accept proposals of any size");
+        let (index, _) =
+            self.node.propose(data).expect("the leader should accept proposals of any size");
         self.proposed.push_back((index, end));
     }
 
     /// Copies the state if a checkpoint is needed and all applied records have been proposed.
     fn begin_checkpoint(&mut self) {
-        self.reasons.is_awaited |= self.node.storage().take_wish();
-        let is_ahead = self.serves() && !self.batch.is_empty();
-        if self.reasons == Reasons::default() || self.checkpoint.is_some() || is_ahead {
+        self.checkpoint_reasons.is_awaited |= self.node.storage().take_snapshot_request();
+        let is_ahead = self.is_serving() && !self.batch.is_empty();
+        if self.checkpoint_reasons == CheckpointReasons::default()
+            || self.checkpoint.is_some()
+            || is_ahead
+        {
             return;
         }
         sometimes!("group: a checkpoint replaces the log");
         let (applied, term) = self.applied;
-        let index = if self.serves() { self.node.last_index() } else { applied };
+        let index = if self.is_serving() { self.node.last_index() } else { applied };
         let here = SnapshotMeta { index, term, conf: self.node.conf().clone() };
         self.checkpoint = Some(Checkpoint {
             index,
             records: self.scheduler.snapshot(),
             position: self.scheduler.position(),
             meta: (index == applied || mutant!("checkpoints_run_ahead")).then_some(here),
-            reasons: std::mem::take(&mut self.reasons),
-            stands: (self.node.committed(), 0),
+            reasons: std::mem::take(&mut self.checkpoint_reasons),
+            stall: (self.node.committed(), 0),
         });
     }
 
@@ -311,14 +321,14 @@ impl Replicated {
         let committed = self.node.committed();
         let Some(checkpoint) = &mut self.checkpoint else { return };
         let is_awaited = checkpoint.reasons.is_awaited
-            || self.reasons.is_awaited
-            || self.node.storage().has_wish();
-        let (last, ticks) = checkpoint.stands;
+            || self.checkpoint_reasons.is_awaited
+            || self.node.storage().is_snapshot_requested();
+        let (last, ticks) = checkpoint.stall;
         let is_stuck = is_awaited && checkpoint.meta.is_none() && last == committed;
-        checkpoint.stands = (committed, if is_stuck { ticks + 1 } else { 0 });
-        if SCHEDULER_ELECTION_TICKS <= checkpoint.stands.1 {
+        checkpoint.stall = (committed, if is_stuck { ticks + 1 } else { 0 });
+        if SCHEDULER_ELECTION_TICKS <= checkpoint.stall.1 {
             sometimes!("group: the leader steps down to unblock a snapshot");
-            self.is_over = true;
+            self.needs_reload = true;
         }
     }
 
@@ -331,7 +341,7 @@ impl Replicated {
             let (index, term, conf) = (entry.index, entry.term, self.node.conf().clone());
             checkpoint.meta = Some(SnapshotMeta { index, term, conf });
         }
-        let kept = if self.is_alone { 0 } else { SCHEDULER_LOG_BYTES_KEPT };
+        let kept = if self.is_standalone { 0 } else { SCHEDULER_LOG_BYTES_KEPT };
         // Keep the entries after the checkpoint, because they are rewritten to the new log file.
         let needed = self.checkpoint.as_ref().map_or(u64::MAX, |checkpoint| checkpoint.index);
         self.node.storage_mut().compact(entry.index.min(needed), kept);
@@ -342,11 +352,11 @@ impl Replicated {
         let checkpoint = self.checkpoint.take_if(|checkpoint| checkpoint.meta.is_some())?;
         let Checkpoint { records, position, reasons, meta, .. } = checkpoint;
         let meta = meta?;
-        let begins_group = reasons.begins_group;
-        let group = (!self.is_alone || begins_group)
+        let converts_to_group = reasons.converts_to_group;
+        let group = (!self.is_standalone || converts_to_group)
             .then(|| (meta.clone(), self.node.storage().after(meta.index)));
-        self.under_way = Some(UnderWay::Checkpoint { meta, begins_group });
+        self.in_flight = Some(InFlight::Checkpoint { meta, converts_to_group });
         let is_awaited = reasons.is_awaited;
-        Some(Task::Replace(Box::new(State { records, position, group, is_awaited })))
+        Some(Task::Replace(Box::new(SnapshotTask { records, position, group, is_awaited })))
     }
 }

@@ -17,20 +17,20 @@ pub(super) struct Log {
     /// A snapshot for followers that need compacted entries.
     snapshot: Option<Snapshot>,
     /// Whether a follower needs a newer snapshot than the cached one.
-    is_wanted: Cell<bool>,
+    snapshot_requested: Cell<bool>,
 }
 
 impl Log {
-    pub(super) fn new(past: GroupLog) -> Log {
-        let GroupLog { base, hard_state, entries } = past;
+    pub(super) fn new(persisted: GroupLog) -> Log {
+        let GroupLog { base, hard_state, entries } = persisted;
         let mut log = Log {
             entries: MemStorage::default(),
             bytes: 0,
             snapshot: None,
-            is_wanted: Cell::new(false),
+            snapshot_requested: Cell::new(false),
         };
         if 0 < base.index {
-            log.begin_at(base);
+            log.reset_to_snapshot(base);
         }
         log.entries.set_hard_state(hard_state);
         log.append(entries);
@@ -38,9 +38,9 @@ impl Log {
     }
 
     /// Discards all entries and restarts the log after the given snapshot.
-    pub(super) fn begin_at(&mut self, meta: SnapshotMeta) {
-        let begun = self.entries.apply_snapshot(Snapshot { meta, data: Default::default() });
-        begun.expect("an installed snapshot should be newer than the log");
+    pub(super) fn reset_to_snapshot(&mut self, meta: SnapshotMeta) {
+        let applied = self.entries.apply_snapshot(Snapshot { meta, data: Default::default() });
+        applied.expect("an installed snapshot should be newer than the log");
         (self.bytes, self.snapshot) = (0, None);
     }
 
@@ -84,13 +84,13 @@ impl Log {
     }
 
     /// Returns whether a follower needs a snapshot that is not available yet.
-    pub(super) fn has_wish(&self) -> bool {
-        self.is_wanted.get()
+    pub(super) fn is_snapshot_requested(&self) -> bool {
+        self.snapshot_requested.get()
     }
 
     /// Returns and clears the pending snapshot request.
-    pub(super) fn take_wish(&self) -> bool {
-        self.is_wanted.take()
+    pub(super) fn take_snapshot_request(&self) -> bool {
+        self.snapshot_requested.take()
     }
 
     pub(super) fn keep_snapshot(&mut self, snapshot: Snapshot) {
@@ -138,7 +138,7 @@ impl Storage for Log {
         match self.snapshot.as_ref().filter(fits) {
             Some(snapshot) => Ok(snapshot.clone()),
             None => {
-                self.is_wanted.set(true);
+                self.snapshot_requested.set(true);
                 Err(StorageError::Unavailable)
             }
         }

@@ -22,7 +22,7 @@ use types::{
 };
 
 use super::Replicated;
-use crate::{Answer, Error, Now, Record, Result, storage::Batch};
+use crate::{Error, Now, Record, Response, Result, storage::Batch};
 
 /// The identity and address of a scheduler member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Member {
 /// A learner that lags by at most this many entries has caught up.
 const LAG_MAX: u64 = 64;
 
-const CHANGING: Error = Error::Busy { reason: "a membership change is in progress" };
+const CONF_CHANGE_PENDING: Error = Error::Busy { reason: "a membership change is in progress" };
 
 impl Replicated {
     /// Adds a new, empty member as a learner and returns it with its allocated id. An empty name is
@@ -57,58 +57,64 @@ impl Replicated {
     /// Returns `NotLeader`, `Busy` or `Recovering` if the request should be retried. Returns
     /// `MemberExists` if the name or address is in use, and `Invalid` if the cluster's feature
     /// level is too low.
-    pub fn add_member(&mut self, now: Now, name: &str, address: &str) -> Result<Answer<Member>> {
-        self.check_serves()?;
-        let own = self.own();
+    pub fn add_member(&mut self, now: Now, name: &str, address: &str) -> Result<Response<Member>> {
+        self.check_serving()?;
+        let own = self.local_member();
         let known = self.scheduler.members().values().chain([&own]);
         let known = known.filter(|known| known.address == address || known.name == name);
         if let Some(known) = known.min_by_key(|known| known.address != address).cloned() {
             // A learner has never voted, so it is safe to replace. Its earlier attempt to join was
             // interrupted.
-            let has_ended = self.node.conf().is_learner(known.id) || self.is_silent(known.id);
-            if !has_ended || known.address != address || known.id == self.node.id() {
-                return Err(Error::MemberKnown { member: known });
+            let is_replaceable =
+                self.node.conf().is_learner(known.id) || self.is_unreachable(known.id);
+            if !is_replaceable || known.address != address || known.id == self.node.id() {
+                return Err(Error::MemberExists { member: known });
             }
             if mutant!("lost_disks_change_nobody") {
-                return Ok(Answer { value: known, after: self.scheduler.position() });
+                return Ok(Response { value: known, after: self.scheduler.position() });
             }
             let _ = self.remove_member(now, known.id)?;
-            return Err(CHANGING);
+            return Err(CONF_CHANGE_PENDING);
         }
         if self.learners().any(|learner| !self.has_caught_up(&learner)) {
             return Err(Error::Busy { reason: "another member is still joining" });
         }
-        self.begin_group()?;
+        self.prepare_group()?;
         let mut id = self.scheduler.alloc_id(1)?.value.first;
         // The first member's id did not come from the allocator, so skip ids that are already used.
-        while self.node.conf().contains(id) || self.scheduler.is_member_gone(id) {
+        while self.node.conf().contains(id) || self.scheduler.is_member_removed(id) {
             id = self.scheduler.alloc_id(1)?.value.first;
         }
         self.collect();
         let name = if name.is_empty() { format!("tinykv-{id}") } else { name.to_owned() };
         let member = Member { id, name, address: address.to_owned() };
-        self.change(ConfChangeKind::AddLearner, id, Some(Record::MemberPut(member.clone())))?;
-        self.settle(now)?;
-        Ok(Answer { value: member, after: self.scheduler.position() })
+        self.propose_member_change(
+            ConfChangeKind::AddLearner,
+            id,
+            Some(Record::MemberPut(member.clone())),
+        )?;
+        self.drain_ready(now)?;
+        Ok(Response { value: member, after: self.scheduler.position() })
     }
 
     /// Prepares for adding a member by checking the feature level and converting a standalone log
     /// to the group format.
-    fn begin_group(&mut self) -> Result<()> {
+    fn prepare_group(&mut self) -> Result<()> {
         if self.scheduler.level() < Member::RECORDED_SINCE {
             if self.scheduler.is_bootstrapped().value {
                 return Err(Error::invalid(format!(
-                    "cannot add a scheduler member: feature level {} is required but the cluster is at level {}; upgrade all nodes, then run `tinykv level raise`",
+                    "cannot add a scheduler member: feature level {} is required but the cluster \
+                     is at level {}; upgrade all nodes, then run `tinykv level raise`",
                     Member::RECORDED_SINCE,
                     self.scheduler.level()
                 )));
             }
-            self.scheduler.reach_level(Member::RECORDED_SINCE);
+            self.scheduler.advance_level(Member::RECORDED_SINCE);
             self.collect();
         }
-        if self.is_alone {
-            self.reasons.begins_group = true;
-            return Err(CHANGING);
+        if self.is_standalone {
+            self.checkpoint_reasons.converts_to_group = true;
+            return Err(CONF_CHANGE_PENDING);
         }
         Ok(())
     }
@@ -118,20 +124,20 @@ impl Replicated {
     ///
     /// # Errors
     /// Returns `NotLeader` if this member is not serving.
-    pub fn put_member(&mut self, member: Member) -> Result<Answer<()>> {
-        self.check_serves()?;
+    pub fn put_member(&mut self, member: Member) -> Result<Response<()>> {
+        self.check_serving()?;
         let id = member.id;
-        let is_news = self.scheduler.members().get(&id) != Some(&member);
-        if is_news && !self.is_alone && self.node.conf().contains(id) {
+        let has_changed = self.scheduler.members().get(&id) != Some(&member);
+        if has_changed && !self.is_standalone && self.node.conf().contains(id) {
             self.scheduler.commit(Record::MemberPut(member));
             self.collect();
         }
-        Ok(self.scheduler.cluster_answer(()))
+        Ok(self.scheduler.cluster_response(()))
     }
 
     /// Returns this member's identity as it should be replicated. An already registered name takes
     /// precedence over the configured one, which keeps names unique.
-    pub(super) fn own(&self) -> Member {
+    pub(super) fn local_member(&self) -> Member {
         let own = &self.settings.member;
         let known = self.scheduler.members().get(&own.id);
         let name = known.map_or(&own.name, |known| &known.name).clone();
@@ -144,30 +150,31 @@ impl Replicated {
     /// Returns `NotLeader` if this member is not serving. Returns `Busy` if another conf change is
     /// pending, or if `id` is the leader, which must transfer leadership first. Returns `Invalid`
     /// if the member does not exist or removing it would lose the quorum.
-    pub fn remove_member(&mut self, now: Now, id: u64) -> Result<Answer<()>> {
-        self.check_serves()?;
+    pub fn remove_member(&mut self, now: Now, id: u64) -> Result<Response<()>> {
+        self.check_serving()?;
         let conf = self.node.conf();
-        if !conf.contains(id) || self.is_alone {
+        if !conf.contains(id) || self.is_standalone {
             return Err(Error::invalid(format!("scheduler member {id} not found")));
         }
         let rest: Vec<u64> = conf.voters.iter().copied().filter(|&voter| voter != id).collect();
-        let silent: Vec<u64> =
-            rest.iter().copied().filter(|&voter| self.is_silent(voter)).collect();
-        if rest.len() <= 2 * silent.len() {
+        let unreachable: Vec<u64> =
+            rest.iter().copied().filter(|&voter| self.is_unreachable(voter)).collect();
+        if rest.len() <= 2 * unreachable.len() {
             return Err(Error::invalid(format!(
-                "cannot remove scheduler member {id}: there would be no quorum, with {} remaining voters of which {} are unreachable",
+                "cannot remove scheduler member {id}: there would be no quorum, with {} remaining \
+                 voters of which {} are unreachable",
                 rest.len(),
-                silent.len()
+                unreachable.len()
             )));
         }
         if id == self.node.id() {
-            self.node.hand_over(silent);
-            self.settle(now)?;
-            return Err(CHANGING);
+            self.node.transfer_leader_to_any(unreachable);
+            self.drain_ready(now)?;
+            return Err(CONF_CHANGE_PENDING);
         }
-        self.change(ConfChangeKind::Remove, id, Some(Record::MemberRemoved { id }))?;
-        self.settle(now)?;
-        Ok(Answer { value: (), after: self.scheduler.position() })
+        self.propose_member_change(ConfChangeKind::Remove, id, Some(Record::MemberRemoved { id }))?;
+        self.drain_ready(now)?;
+        Ok(Response { value: (), after: self.scheduler.position() })
     }
 
     /// Starts a leader transfer to member `to`, or to any eligible voter if `to` is `None`. The
@@ -178,37 +185,42 @@ impl Replicated {
     /// are learners that are about to be promoted. Returns `Invalid` if `to` is not a voter or
     /// there is no other voter.
     pub fn transfer_leader(&mut self, now: Now, to: Option<u64>) -> Result<()> {
-        self.check_serves()?;
+        self.check_serving()?;
         let lacks_vote = match to {
             Some(to) => self.node.conf().is_learner(to),
             None => self.voters() == [self.node.id()],
         };
-        if lacks_vote && self.gives_vote(self.learners().count()) {
-            return Err(CHANGING);
+        if lacks_vote && self.should_promote(self.learners().count()) {
+            return Err(CONF_CHANGE_PENDING);
         }
         if to.is_none() && lacks_vote {
-            return Err(Error::invalid(format!("cannot transfer leadership: scheduler member {} is the only voter", self.node.id())));
+            return Err(Error::invalid(format!(
+                "cannot transfer leadership: scheduler member {} is the only voter",
+                self.node.id()
+            )));
         }
         match to {
             Some(to) => self.node.transfer_leader(to).map_err(|_| {
-                Error::invalid(format!("cannot transfer leadership to scheduler member {to}: it is not a voter"))
+                Error::invalid(format!(
+                    "cannot transfer leadership to scheduler member {to}: it is not a voter"
+                ))
             })?,
-            None => self.node.hand_over(Vec::new()),
+            None => self.node.transfer_leader_to_any(Vec::new()),
         }
-        self.settle(now)
+        self.drain_ready(now)
     }
 
-    fn check_serves(&self) -> Result<()> {
-        if self.serves() { Ok(()) } else { Err(self.not_leader()) }
+    fn check_serving(&self) -> Result<()> {
+        if self.is_serving() { Ok(()) } else { Err(self.not_leader()) }
     }
 
     /// Returns whether member `id` has been removed from the group. A removed member receives no
     /// more Raft messages and may not know of its removal, so any member that it contacts should
     /// notify it.
-    pub fn has_left(&self, id: u64) -> bool {
+    pub fn is_removed(&self, id: u64) -> bool {
         // The leader applies the removal record before it commits. The Raft membership changes only
         // on commit.
-        self.scheduler.is_member_gone(id) && !self.node.conf().contains(id)
+        self.scheduler.is_member_removed(id) && !self.node.conf().contains(id)
     }
 
     /// Returns the ids of the voters. All other members are learners.
@@ -218,27 +230,27 @@ impl Replicated {
 
     /// Runs the leader's per-tick membership maintenance, such as promoting learners and dropping a
     /// snapshot that is no longer needed.
-    pub(super) fn care_for_members(&mut self) {
-        if !self.serves() || self.is_alone {
+    pub(super) fn maintain_members(&mut self) {
+        if !self.is_serving() || self.is_standalone {
             return;
         }
         self.unblock_checkpoint();
-        if self.node.has_abdicated_in_vain() {
+        if self.node.has_failed_transfer() {
             // After a failed leader transfer, this leader has no lease for the rest of its term and
             // cannot serve timestamps. Step down so that a new term starts.
             sometimes!("group: the leader steps down after a failed leader transfer");
-            self.is_over = true;
+            self.needs_reload = true;
             return;
         }
-        let _ = self.put_member(self.own());
+        let _ = self.put_member(self.local_member());
         let ready: Vec<u64> = self
             .learners()
             .filter(|learner| self.has_caught_up(learner))
             .map(|learner| learner.id)
             .collect();
         if let Some(&next) = ready.first()
-            && self.gives_vote(ready.len())
-            && self.change(ConfChangeKind::AddVoter, next, None).is_ok()
+            && self.should_promote(ready.len())
+            && self.propose_member_change(ConfChangeKind::AddVoter, next, None).is_ok()
         {
             sometimes!("group: a learner is promoted to voter");
         }
@@ -250,7 +262,7 @@ impl Replicated {
 
     /// Returns whether to promote one of the given number of learners. The voter count should end
     /// up odd, because an even count tolerates no more failures than one voter fewer.
-    fn gives_vote(&self, learners: usize) -> bool {
+    fn should_promote(&self, learners: usize) -> bool {
         let makes_odd = self.node.conf().voters.len().is_multiple_of(2);
         2 <= learners || (makes_odd && learners == 1)
     }
@@ -262,34 +274,39 @@ impl Replicated {
     fn has_caught_up(&self, peer: &PeerStatus) -> bool {
         peer.kind == ProgressKind::Replicate
             && self.node.committed() <= peer.matched + LAG_MAX
-            && peer.silent_ticks < u64::from(SCHEDULER_ELECTION_TICKS)
+            && peer.ticks_since_contact < u64::from(SCHEDULER_ELECTION_TICKS)
     }
 
-    fn is_silent(&self, id: u64) -> bool {
+    fn is_unreachable(&self, id: u64) -> bool {
         let peer = self.node.peers().find(|peer| peer.id == id);
-        peer.is_none_or(|peer| u64::from(SCHEDULER_ELECTION_TICKS) <= peer.silent_ticks)
+        peer.is_none_or(|peer| u64::from(SCHEDULER_ELECTION_TICKS) <= peer.ticks_since_contact)
     }
 
     /// Proposes a single-member conf change with an optional record in its context. Like any
     /// request, the record is applied immediately, before it commits.
-    fn change(&mut self, kind: ConfChangeKind, id: u64, fact: Option<Record>) -> Result<()> {
+    fn propose_member_change(
+        &mut self,
+        kind: ConfChangeKind,
+        id: u64,
+        record: Option<Record>,
+    ) -> Result<()> {
         self.propose();
         if !self.batch.is_empty() {
-            return Err(CHANGING);
+            return Err(CONF_CHANGE_PENDING);
         }
-        let mut facts = Batch::new(self.scheduler.position());
-        fact.iter().for_each(|fact| facts.push(fact));
-        let context = if facts.is_empty() { Vec::new() } else { facts.into_data() };
+        let mut records = Batch::new(self.scheduler.position());
+        record.iter().for_each(|record| records.push(record));
+        let context = if records.is_empty() { Vec::new() } else { records.into_data() };
         let changes = vec![ConfChangeSingle { kind, id }];
         let change = ConfChange { changes, context: context.into(), ..ConfChange::default() };
         let index = match self.node.propose_conf_change(change) {
             Ok((index, _)) => index,
             Err(ProposeError::NotLeader { .. }) => return Err(self.not_leader()),
-            Err(ProposeError::ConfChangeInvalid(why)) => return Err(Error::invalid(why)),
-            Err(_) => return Err(CHANGING),
+            Err(ProposeError::ConfChangeInvalid(reason)) => return Err(Error::invalid(reason)),
+            Err(_) => return Err(CONF_CHANGE_PENDING),
         };
-        if let Some(fact) = fact {
-            self.scheduler.commit(fact);
+        if let Some(record) = record {
+            self.scheduler.commit(record);
             // The record has already been proposed in the conf change's context.
             drop(self.scheduler.take_outbox());
         }

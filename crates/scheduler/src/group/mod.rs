@@ -38,11 +38,11 @@
 //! converts the log to a Raft log (see `disk.rs`).
 
 mod disk;
-mod lead;
+mod leadership;
 mod log;
 mod members;
+mod ready;
 mod time;
-mod turn;
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -54,12 +54,12 @@ use types::{
 };
 
 use crate::{
-    Answer, Error, Lesson, LogPosition, Now, Record, Result, ScheduleConfig, Scheduler,
+    Error, LogPosition, Now, Record, RecoveryOutcome, Response, Result, ScheduleConfig, Scheduler,
     storage::{Batch, GroupLog},
 };
-use disk::{Checkpoint, Reasons, UnderWay, Unwritten};
-pub use disk::{Done, State, Task};
-pub use lead::Restore;
+use disk::{Checkpoint, CheckpointReasons, InFlight, Unpersisted};
+pub use disk::{SnapshotTask, Task, TaskResult};
+pub use leadership::Restore;
 use log::Log;
 pub use members::Member;
 use time::Ticks;
@@ -76,14 +76,14 @@ pub struct Settings {
     pub restore: Restore,
     /// Whether to run id and TSO recovery before allocating, in case the log was restored from an
     /// old backup.
-    pub learns: bool,
+    pub recover_from_stores: bool,
     /// The random number generator for election timeouts and scheduling tie-breaks.
     pub rng: Rng,
 }
 
 /// A member's state as recovered from disk.
 #[derive(Debug)]
-pub struct Past {
+pub struct PersistedState {
     /// The recovered scheduler state.
     pub scheduler: Scheduler,
     /// The Raft log that follows that state. `None` if the member has always been standalone.
@@ -94,11 +94,11 @@ pub struct Past {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     /// The member is a follower or candidate.
-    Follows,
+    Follower,
     /// The member has won an election, but may not have applied all committed entries yet.
     Elected,
     /// The member is the leader and serves requests.
-    Serves,
+    Serving,
 }
 
 /// The core of one scheduler member.
@@ -106,12 +106,12 @@ enum Role {
 pub struct Replicated {
     settings: Settings,
     scheduler: Scheduler,
-    node: Node<Log, Dice>,
+    node: Node<Log, RaftRng>,
     role: Role,
     /// Whether the member is standalone and uses the log format without Raft terms.
-    is_alone: bool,
+    is_standalone: bool,
     /// Whether the member lost leadership while serving and must reload from disk.
-    is_over: bool,
+    needs_reload: bool,
     /// Records that have been applied but not yet proposed.
     batch: Batch,
     /// The Raft index and end log position of each uncommitted entry that this leader has proposed.
@@ -120,37 +120,37 @@ pub struct Replicated {
     committed: LogPosition,
     /// The index and term of the last applied entry.
     applied: (u64, u64),
-    unwritten: Option<Unwritten>,
-    under_way: Option<UnderWay>,
+    unpersisted: Option<Unpersisted>,
+    in_flight: Option<InFlight>,
     checkpoint: Option<Checkpoint>,
-    reasons: Reasons,
+    checkpoint_reasons: CheckpointReasons,
     messages: Vec<Message>,
     ticks: Ticks,
-    known: Known,
+    process_state: ProcessState,
 }
 
 /// In-memory state that survives a reload from disk but not a process restart.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct ProcessState {
     /// Whether a leader has allocated ids or timestamps from this log since startup, which proves
     /// that it is not a stale backup.
-    is_log_proven: bool,
+    is_log_current: bool,
     /// The last Raft log index when the process started.
     last_at_start: u64,
 }
 
 /// Adapts [`Rng`] to the Raft node's random number generator trait.
 #[derive(Debug)]
-struct Dice(Rng);
+struct RaftRng(Rng);
 
-impl raft::Rng for Dice {
+impl raft::Rng for RaftRng {
     fn range(&mut self, low: u32, high: u32) -> u32 {
         u32::try_from(self.0.range(u64::from(low)..u64::from(high))).unwrap_or(low)
     }
 }
 
 /// The hard state that a standalone member assumes at every start.
-const ALONE: HardState = HardState { term: 1, vote: 0, commit: 1 };
+const STANDALONE: HardState = HardState { term: 1, vote: 0, commit: 1 };
 
 impl Replicated {
     /// Creates a member from its persisted state. A standalone member is already the leader when
@@ -158,31 +158,31 @@ impl Replicated {
     ///
     /// # Errors
     /// Returns an error if the persisted Raft log is inconsistent or cannot be decoded.
-    pub fn new(past: Past, settings: Settings, now: Now) -> Result<Replicated> {
-        Replicated::begin(past, settings, now, None)
+    pub fn new(persisted: PersistedState, settings: Settings, now: Now) -> Result<Replicated> {
+        Replicated::init(persisted, settings, now, None)
     }
 
-    fn begin(
-        past: Past,
+    fn init(
+        persisted: PersistedState,
         mut settings: Settings,
         now: Now,
-        known: Option<Known>,
+        process_state: Option<ProcessState>,
     ) -> Result<Replicated> {
-        let Past { scheduler, group } = past;
-        let (id, is_alone) = (settings.member.id, group.is_none());
+        let PersistedState { scheduler, group } = persisted;
+        let (id, is_standalone) = (settings.member.id, group.is_none());
         let group = group.unwrap_or_else(|| GroupLog {
             base: SnapshotMeta {
-                index: ALONE.commit,
-                term: ALONE.term,
+                index: STANDALONE.commit,
+                term: STANDALONE.term,
                 conf: ConfState::of_voters([id]),
             },
-            hard_state: HardState { vote: id, ..ALONE },
+            hard_state: HardState { vote: id, ..STANDALONE },
             entries: Vec::new(),
         });
         let config = Config {
             election_ticks: SCHEDULER_ELECTION_TICKS,
             applied: group.base.index,
-            first_term: ALONE.term,
+            first_term: STANDALONE.term,
             // Applied records must always be proposed, so Raft must not reject them for their size.
             // The backlog is limited before a request is applied.
             max_entry_bytes: usize::MAX,
@@ -193,31 +193,33 @@ impl Replicated {
         let applied = (group.base.index, group.base.term);
         let log = Log::new(group);
         let last_at_start = raft::Storage::last_index(&log);
-        let node = Node::new(config, log, Dice(settings.rng.fork())).map_err(turn::broken)?;
+        let node = Node::new(config, log, RaftRng(settings.rng.fork()))
+            .map_err(ready::fatal_raft_error)?;
         let position = scheduler.position();
         let mut member = Replicated {
             settings,
             scheduler,
             node,
-            role: Role::Follows,
-            is_alone,
-            is_over: false,
+            role: Role::Follower,
+            is_standalone,
+            needs_reload: false,
             batch: Batch::new(position),
             proposed: VecDeque::new(),
             committed: position,
             applied,
-            unwritten: None,
-            under_way: None,
+            unpersisted: None,
+            in_flight: None,
             checkpoint: None,
-            reasons: Reasons::default(),
+            checkpoint_reasons: CheckpointReasons::default(),
             messages: Vec::new(),
             ticks: Ticks::new(now.monotonic),
-            known: known.unwrap_or(Known { is_log_proven: false, last_at_start }),
+            process_state: process_state
+                .unwrap_or(ProcessState { is_log_current: false, last_at_start }),
         };
         if member.node.is_quorum(|voter| voter == id) {
             member.node.campaign();
         }
-        member.settle(now)?;
+        member.drain_ready(now)?;
         Ok(member)
     }
 
@@ -232,13 +234,13 @@ impl Replicated {
         let needs_ticks = self.has_others() || self.leader().is_none();
         if needs_ticks && self.ticks.is_due(now.monotonic) {
             self.node.tick();
-            self.care_for_members();
+            self.maintain_members();
         }
-        if self.serves() {
+        if self.is_serving() {
             self.scheduler.tick(now);
             self.collect();
         }
-        self.settle(now)
+        self.drain_ready(now)
     }
 
     /// Processes a Raft message from another member. Invalid messages are dropped.
@@ -247,12 +249,14 @@ impl Replicated {
     /// Any error is fatal, and the member must stop. For example, its log may conflict with another
     /// member's.
     pub fn step(&mut self, message: Message, now: Now) -> Result<()> {
-        if self.is_over {
+        if self.needs_reload {
             return Ok(());
         }
         match self.node.step(message) {
-            Err(error) if error.class() == types::ErrorClass::Fatal => Err(turn::broken(error)),
-            Ok(()) | Err(_) => self.settle(now),
+            Err(error) if error.class() == types::ErrorClass::Fatal => {
+                Err(ready::fatal_raft_error(error))
+            }
+            Ok(()) | Err(_) => self.drain_ready(now),
         }
     }
 
@@ -262,17 +266,17 @@ impl Replicated {
     /// Any error is fatal, and the member must stop.
     pub fn unreachable(&mut self, id: u64, now: Now) -> Result<()> {
         self.node.report_unreachable(id);
-        self.settle(now)
+        self.drain_ready(now)
     }
 
     /// Reports whether a snapshot was delivered to member `id`.
     ///
     /// # Errors
     /// Any error is fatal, and the member must stop.
-    pub fn state_sent(&mut self, id: u64, has_arrived: bool, now: Now) -> Result<()> {
+    pub fn report_snapshot(&mut self, id: u64, has_arrived: bool, now: Now) -> Result<()> {
         let status = if has_arrived { SnapshotStatus::Finished } else { SnapshotStatus::Failed };
         self.node.report_snapshot(id, status);
-        self.settle(now)
+        self.drain_ready(now)
     }
 
     /// Applies a request. Returns its result and the log position that must be committed before the
@@ -281,24 +285,24 @@ impl Replicated {
     /// # Errors
     /// Returns `NotLeader` if this member is not serving, and `Busy` if too many records are
     /// waiting for the disk. In both cases the request was not applied.
-    pub fn ask<T>(
+    pub fn handle_request<T>(
         &mut self,
         now: Now,
-        call: impl FnOnce(&mut Scheduler, Now) -> Result<Answer<T>>,
+        call: impl FnOnce(&mut Scheduler, Now) -> Result<Response<T>>,
     ) -> Result<(Result<T>, LogPosition)> {
-        self.check_asked()?;
-        let answer = call(&mut self.scheduler, now);
+        self.check_admission()?;
+        let response = call(&mut self.scheduler, now);
         self.collect();
-        Ok(match answer {
-            Ok(Answer { value, after }) => (Ok(value), after),
+        Ok(match response {
+            Ok(Response { value, after }) => (Ok(value), after),
             // An error depends on all earlier records.
             Err(error) => (Err(error), self.scheduler.position()),
         })
     }
 
     /// Rejects requests if this member is not serving or the log backlog is full.
-    fn check_asked(&self) -> Result<()> {
-        if !self.serves() {
+    fn check_admission(&self) -> Result<()> {
+        if !self.is_serving() {
             return Err(self.not_leader());
         }
         if SCHEDULER_LOG_BYTES_WAITING_MAX <= self.batch.len() {
@@ -310,7 +314,7 @@ impl Replicated {
     /// Returns whether a response computed before `now` may be sent once `after` is committed. If
     /// `after` is already committed, this requires the leader lease, which rules out a newer
     /// leader. Otherwise no lease is needed, because the commit itself confirms leadership.
-    pub fn may_answer(&self, after: LogPosition, now: Duration) -> bool {
+    pub fn may_respond(&self, after: LogPosition, now: Duration) -> bool {
         self.committed < after || self.holds_lease(now)
     }
 
@@ -326,7 +330,7 @@ impl Replicated {
     /// snapshot but not the `ApiModeChosen` record.
     fn snapshot_after(&mut self, record: &Record) {
         if matches!(record, Record::ApiModeChosen(_)) {
-            self.shorten_log();
+            self.request_compaction();
         }
     }
 
@@ -337,8 +341,8 @@ impl Replicated {
     }
 
     /// Takes the latest outcome of id and TSO recovery (see [`Scheduler::take_recovery_outcome`]).
-    pub fn take_lesson(&mut self) -> Option<Lesson> {
-        self.scheduler.take_lesson()
+    pub fn take_recovery_outcome(&mut self) -> Option<RecoveryOutcome> {
+        self.scheduler.take_recovery_outcome()
     }
 
     /// Returns the cluster id.
@@ -352,15 +356,15 @@ impl Replicated {
     }
 
     /// Returns whether this member is the leader and is serving requests.
-    pub fn serves(&self) -> bool {
-        self.role == Role::Serves && !self.is_over
+    pub fn is_serving(&self) -> bool {
+        self.role == Role::Serving && !self.needs_reload
     }
 
     /// Returns whether this member lost leadership while serving. If so, it does no further work,
     /// and pending responses must not be sent. The shell must reopen its files and call
     /// [`reload`](Replicated::reload).
-    pub fn is_over(&self) -> bool {
-        self.is_over
+    pub fn needs_reload(&self) -> bool {
+        self.needs_reload
     }
 
     /// Returns the id of the current leader, if known.

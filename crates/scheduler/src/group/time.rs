@@ -32,14 +32,14 @@ pub(super) const READ_MODE: ReadMode =
 #[derive(Debug)]
 pub(super) struct Ticks {
     /// The start times of recent ticks, oldest first. Ticks too old to support a lease are dropped.
-    begun: VecDeque<Duration>,
+    started: VecDeque<Duration>,
     /// When the next tick is due.
     due: Duration,
 }
 
 impl Ticks {
     pub(super) fn new(now: Duration) -> Ticks {
-        Ticks { begun: VecDeque::from([now]), due: now + SCHEDULER_TICK }
+        Ticks { started: VecDeque::from([now]), due: now + SCHEDULER_TICK }
     }
 
     /// Returns whether a tick is due, and if so records that it starts at `now`.
@@ -49,18 +49,18 @@ impl Ticks {
         }
         let is_very_late = self.due + SCHEDULER_TICK <= now;
         self.due = SCHEDULER_TICK + if is_very_late { now } else { self.due };
-        if self.begun.len() > SCHEDULER_ELECTION_TICKS as usize {
-            self.begun.pop_front();
+        if self.started.len() > SCHEDULER_ELECTION_TICKS as usize {
+            self.started.pop_front();
         }
-        self.begun.push_back(now);
+        self.started.push_back(now);
         true
     }
 
     /// Returns the start time of the tick `ago` ticks before the current one.
-    fn beginning(&self, ago: u64) -> Option<Duration> {
-        let last = self.begun.len().checked_sub(1)?;
+    fn start_time(&self, ago: u64) -> Option<Duration> {
+        let last = self.started.len().checked_sub(1)?;
         let ago = usize::try_from(ago).ok()?;
-        self.begun.get(last.checked_sub(ago)?).copied()
+        self.started.get(last.checked_sub(ago)?).copied()
     }
 }
 
@@ -73,8 +73,8 @@ impl Replicated {
         }
         match self.node.lease() {
             Lease::None => false,
-            Lease::Alone => true,
-            Lease::Ticks(ago) => self.ticks.beginning(ago).is_some_and(|since| {
+            Lease::SoleVoter => true,
+            Lease::Ticks(ago) => self.ticks.start_time(ago).is_some_and(|since| {
                 now < since + SCHEDULER_TICK * LEASE_TICKS * 100 / (100 + DRIFT_PERCENT)
             }),
         }
@@ -88,24 +88,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_ticks_take_their_time_less_two_whenever_they_come() {
+    fn n_ticks_span_at_least_n_minus_two_intervals() {
         let mut rng = Rng::new(1);
         let mut now = Duration::ZERO;
         let mut ticks = Ticks::new(now);
-        let mut begun = Vec::new();
+        let mut started = Vec::new();
         for _ in 0..10_000 {
             now += match rng.range(0..20) {
                 0 => Duration::from_millis(rng.range(0..1000)),
                 _ => Duration::from_millis(rng.range(1..80)),
             };
             if ticks.is_due(now) {
-                begun.push(now);
+                started.push(now);
             }
         }
-        for some in begun.windows(SCHEDULER_ELECTION_TICKS as usize) {
-            assert!(SCHEDULER_TICK * LEASE_TICKS <= some[some.len() - 1] - some[0]);
+        for window in started.windows(SCHEDULER_ELECTION_TICKS as usize) {
+            assert!(SCHEDULER_TICK * LEASE_TICKS <= window[window.len() - 1] - window[0]);
         }
-        let mean = (begun[begun.len() - 1] - begun[0]) / begun.len() as u32;
+        let mean = (started[started.len() - 1] - started[0]) / started.len() as u32;
         assert!(mean < SCHEDULER_TICK * 2, "mean tick interval is too long: {mean:?}");
     }
 }

@@ -22,26 +22,31 @@ fn region(peers: Vec<Peer>) -> Region {
 }
 
 /// Returns a join request from an up-to-date store that is reachable at its address.
-fn joining(id: u64, address: &str, standing: Option<&Standing>) -> Joining {
-    Joining {
+fn join_request(id: u64, address: &str, registration: Option<&RegistrationState>) -> JoinRequest {
+    JoinRequest {
         store: store(id, address),
         first_regions: Vec::new(),
-        knows: FeatureLevel::NEWEST,
-        standing: standing.cloned(),
-        found: Found { there: There::Itself, runs_elsewhere: false },
+        supported_level: FeatureLevel::NEWEST,
+        registration: registration.cloned(),
+        probe: ProbeResult { responder: Responder::SameProcess, is_duplicate: false },
     }
 }
 
-fn join(scheduler: &mut Scheduler, joining: Joining) -> Result<Joined> {
-    scheduler.join(joining, ClusterConfig::default()).map(|answer| answer.value)
+fn join(scheduler: &mut Scheduler, request: JoinRequest) -> Result<JoinOutcome> {
+    scheduler.join(request, ClusterConfig::default()).map(|response| response.value)
 }
 
 /// Simulates a store restart: proposes a new incarnation, and confirms it if the store is
 /// registered.
-fn start(scheduler: &mut Scheduler, id: u64, address: &str, data: &mut Standing) -> Result<Joined> {
+fn start(
+    scheduler: &mut Scheduler,
+    id: u64,
+    address: &str,
+    data: &mut RegistrationState,
+) -> Result<JoinOutcome> {
     data.level = scheduler.level();
-    data.propose(fresh());
-    let joined = join(scheduler, joining(id, address, Some(data)));
+    data.propose(unique_number());
+    let joined = join(scheduler, join_request(id, address, Some(data)));
     if joined.is_ok() {
         data.confirm();
     }
@@ -49,7 +54,7 @@ fn start(scheduler: &mut Scheduler, id: u64, address: &str, data: &mut Standing)
 }
 
 /// Returns a unique incarnation number.
-fn fresh() -> u64 {
+fn unique_number() -> u64 {
     static LAST: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
     LAST.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1
 }
@@ -58,8 +63,8 @@ fn fresh() -> u64 {
 fn cluster() -> Scheduler {
     let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
     let first_regions = vec![region(vec![peer(11, 1)])];
-    let first = Joining { first_regions, ..joining(1, "a", None) };
-    assert_eq!(join(&mut scheduler, first).unwrap(), Joined::Taken);
+    let first = JoinRequest { first_regions, ..join_request(1, "a", None) };
+    assert_eq!(join(&mut scheduler, first).unwrap(), JoinOutcome::Registered);
     scheduler
 }
 
@@ -73,7 +78,7 @@ fn state(scheduler: &Scheduler, id: u64) -> StoreState {
 }
 
 #[test]
-fn a_new_cluster_begins_at_the_level_that_its_first_store_knows() {
+fn new_cluster_uses_first_stores_feature_level() {
     let scheduler = cluster();
     assert_eq!(scheduler.level(), FeatureLevel::NEWEST);
     assert_eq!(restarted(&scheduler).level(), FeatureLevel::NEWEST);
@@ -81,58 +86,61 @@ fn a_new_cluster_begins_at_the_level_that_its_first_store_knows() {
 
     let mut older = Scheduler::new(ClusterId(7), ApiMode::V1);
     let _ = older.bootstrap(store(1, "a"), Vec::new(), ApiMode::V1).unwrap();
-    assert_eq!(join(&mut older, joining(2, "b", None)).unwrap(), Joined::Taken);
+    assert_eq!(join(&mut older, join_request(2, "b", None)).unwrap(), JoinOutcome::Registered);
     assert_eq!(older.level(), FeatureLevel::FIRST);
     let is_new = |record: &Record| {
         matches!(record, Record::LevelRaised(_) | Record::StoreIncarnation { .. })
     };
-    assert!(!older.snapshot().iter().any(is_new), "the snapshot should remain readable by an older scheduler");
+    assert!(
+        !older.snapshot().iter().any(is_new),
+        "the snapshot should remain readable by an older scheduler"
+    );
 }
 
 #[test]
-fn the_level_is_raised_once_every_store_has_said_that_it_knows_it() {
+fn raising_level_requires_support_from_all_stores() {
     let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
     let _ = scheduler.bootstrap(store(1, "a"), Vec::new(), ApiMode::V1).unwrap();
     let _ = scheduler.put_store(store(2, "b")).unwrap();
-    join(&mut scheduler, joining(1, "a", None)).unwrap();
+    join(&mut scheduler, join_request(1, "a", None)).unwrap();
     let newest = FeatureLevel::NEWEST;
-    let refused = scheduler.raise_level(newest).unwrap_err();
-    assert_eq!(refused.to_string(), "feature level 3 is not yet supported by store 2 (b)");
+    let rejected = scheduler.raise_level(newest).unwrap_err();
+    assert_eq!(rejected.to_string(), "feature level 3 is not yet supported by store 2 (b)");
     assert!(scheduler.raise_level(FeatureLevel(newest.0 + 1)).is_err());
 
-    join(&mut scheduler, joining(2, "b", None)).unwrap();
+    join(&mut scheduler, join_request(2, "b", None)).unwrap();
     // Supported levels are not persisted, so the stores must report them again after a restart.
     let mut scheduler = restarted(&scheduler);
     assert!(scheduler.raise_level(newest).is_err());
     for id in [1, 2] {
-        let _ = scheduler.stay(StoreId(id), newest, None).unwrap();
+        let _ = scheduler.renew_registration(StoreId(id), newest, None).unwrap();
     }
     for _ in 0..2 {
         let _ = scheduler.raise_level(newest).unwrap();
         assert_eq!(scheduler.level(), newest);
     }
     let too_old = scheduler.put_store(store(2, "b")).unwrap_err();
-    assert!(matches!(too_old, Error::ProgramTooOld { .. }), "{too_old}");
+    assert!(matches!(too_old, Error::StoreTooOld { .. }), "{too_old}");
     assert_eq!(too_old.code(), types::Code::NewerFormat);
 }
 
 #[test]
-fn a_copy_of_a_store_is_refused_and_the_original_goes_on() {
+fn copied_store_is_rejected_and_original_continues() {
     let mut scheduler = cluster();
-    let mut original = Standing::default();
+    let mut original = RegistrationState::default();
     start(&mut scheduler, 2, "b", &mut original).unwrap();
     let mut copy = original.clone();
     start(&mut scheduler, 2, "b", &mut original).unwrap();
     for _ in 0..3 {
-        let refused = start(&mut scheduler, 2, "c", &mut copy).unwrap_err();
-        assert!(matches!(refused, Error::OutdatedData { id: StoreId(2) }), "{refused}");
+        let rejected = start(&mut scheduler, 2, "c", &mut copy).unwrap_err();
+        assert!(matches!(rejected, Error::OutdatedData { id: StoreId(2) }), "{rejected}");
     }
     // A fresh copy has the latest incarnation, but is rejected because the original is running.
-    let mut copy = joining(2, "c", Some(&original));
-    copy.found.runs_elsewhere = true;
-    let refused = join(&mut scheduler, copy).unwrap_err();
+    let mut copy = join_request(2, "c", Some(&original));
+    copy.probe.is_duplicate = true;
+    let rejected = join(&mut scheduler, copy).unwrap_err();
     assert_eq!(
-        refused.to_string(),
+        rejected.to_string(),
         "store 2 is already running at b: this process was started on a copy of its data"
     );
     assert_eq!(scheduler.get_store(StoreId(2)).unwrap().value.store.address, "b");
@@ -141,32 +149,34 @@ fn a_copy_of_a_store_is_refused_and_the_original_goes_on() {
 }
 
 #[test]
-fn a_store_whose_place_was_taken_while_it_was_cut_off_hears_so() {
+fn superseded_store_cannot_renew_registration() {
     let mut scheduler = cluster();
-    let mut original = Standing::default();
+    let mut original = RegistrationState::default();
     start(&mut scheduler, 2, "b", &mut original).unwrap();
     let mut copy = original.clone();
     start(&mut scheduler, 2, "c", &mut copy).unwrap();
-    let stays = scheduler.stay(StoreId(2), FeatureLevel::NEWEST, Some(original));
-    assert!(matches!(stays, Err(Error::OutdatedData { .. })));
-    let _ = scheduler.stay(StoreId(2), FeatureLevel::NEWEST, Some(copy)).unwrap();
+    let renewed = scheduler.renew_registration(StoreId(2), FeatureLevel::NEWEST, Some(original));
+    assert!(matches!(renewed, Err(Error::OutdatedData { .. })));
+    let _ = scheduler.renew_registration(StoreId(2), FeatureLevel::NEWEST, Some(copy)).unwrap();
 }
 
 #[test]
-fn a_scheduler_that_went_back_in_time_refuses_no_store_and_learns_from_them() {
+fn restored_scheduler_adopts_level_and_incarnation_from_stores() {
     let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
     let _ = scheduler.bootstrap(store(1, "a"), Vec::new(), ApiMode::V1).unwrap();
     let yesterday = restarted(&scheduler);
-    join(&mut scheduler, joining(1, "a", None)).unwrap();
+    join(&mut scheduler, join_request(1, "a", None)).unwrap();
     let _ = scheduler.raise_level(FeatureLevel::NEWEST).unwrap();
-    let mut data = Standing::default();
+    let mut data = RegistrationState::default();
     start(&mut scheduler, 1, "a", &mut data).unwrap();
     let this_morning = restarted(&scheduler);
     for _ in 0..3 {
         start(&mut scheduler, 1, "a", &mut data).unwrap();
     }
     for mut restored in [yesterday, this_morning] {
-        let _ = restored.stay(StoreId(1), FeatureLevel::NEWEST, Some(data.clone())).unwrap();
+        let _ = restored
+            .renew_registration(StoreId(1), FeatureLevel::NEWEST, Some(data.clone()))
+            .unwrap();
         assert_eq!(restored.level(), FeatureLevel::NEWEST);
         let known = restored.cluster.stores[&StoreId(1)].incarnation;
         assert_eq!(known, data.newest());
@@ -174,43 +184,49 @@ fn a_scheduler_that_went_back_in_time_refuses_no_store_and_learns_from_them() {
 }
 
 #[test]
-fn a_store_that_nobody_reaches_gets_no_place_but_one_that_had_it_keeps_it() {
+fn unreachable_store_can_only_rejoin_at_known_address() {
     let mut scheduler = cluster();
-    let unreached = |id, address| {
-        let found = Found { there: There::Nobody("refused".to_owned()), runs_elsewhere: false };
-        Joining { found, ..joining(id, address, None) }
+    let unreachable_request = |id, address| {
+        let probe = ProbeResult {
+            responder: Responder::Unreachable("refused".to_owned()),
+            is_duplicate: false,
+        };
+        JoinRequest { probe, ..join_request(id, address, None) }
     };
-    let refused = join(&mut scheduler, unreached(2, "b")).unwrap_err();
-    assert_eq!(refused.to_string(), "scheduler cannot reach store 2 at b: refused");
-    assert_eq!(refused.code(), types::Code::StoreNotReached);
-    join(&mut scheduler, unreached(1, "a")).unwrap();
-    join(&mut scheduler, unreached(1, "c")).unwrap_err();
+    let rejected = join(&mut scheduler, unreachable_request(2, "b")).unwrap_err();
+    assert_eq!(rejected.to_string(), "scheduler cannot reach store 2 at b: refused");
+    assert_eq!(rejected.code(), types::Code::StoreNotReached);
+    join(&mut scheduler, unreachable_request(1, "a")).unwrap();
+    join(&mut scheduler, unreachable_request(1, "c")).unwrap_err();
 
-    let found = Found { there: There::Other(StoreId(1)), runs_elsewhere: false };
-    let at_anothers = Joining { found, ..joining(2, "a", None) };
-    let refused = join(&mut scheduler, at_anothers).unwrap_err();
-    assert!(refused.to_string().ends_with("store 1 is listening on that address"), "{refused}");
+    let probe = ProbeResult { responder: Responder::Other(StoreId(1)), is_duplicate: false };
+    let at_used_address = JoinRequest { probe, ..join_request(2, "a", None) };
+    let rejected = join(&mut scheduler, at_used_address).unwrap_err();
+    assert!(rejected.to_string().ends_with("store 1 is listening on that address"), "{rejected}");
 
     let mut empty = Scheduler::new(ClusterId(7), ApiMode::V1);
-    join(&mut empty, unreached(1, "a")).unwrap_err();
+    join(&mut empty, unreachable_request(1, "a")).unwrap_err();
     assert!(!empty.is_bootstrapped().value);
 }
 
 #[test]
-fn of_two_first_stores_the_second_forgets_its_regions() {
+fn bootstrap_race_loser_must_discard_its_regions() {
     let mut scheduler = cluster();
-    let mut second = joining(2, "b", None);
+    let mut second = join_request(2, "b", None);
     second.first_regions = vec![region(vec![peer(21, 2)])];
-    assert_eq!(join(&mut scheduler, second).unwrap(), Joined::MustForgetRegions);
-    assert!(scheduler.get_store(StoreId(2)).is_err(), "the store should not be registered until it discards its regions");
-    join(&mut scheduler, joining(2, "b", None)).unwrap();
+    assert_eq!(join(&mut scheduler, second).unwrap(), JoinOutcome::MustDiscardRegions);
+    assert!(
+        scheduler.get_store(StoreId(2)).is_err(),
+        "the store should not be registered until it discards its regions"
+    );
+    join(&mut scheduler, join_request(2, "b", None)).unwrap();
 }
 
 #[test]
-fn a_machine_with_a_new_disk_is_taken_at_its_old_address_and_filled() {
+fn store_with_new_disk_replaces_old_store() {
     let mut scheduler = cluster();
     for (id, address) in [(2, "b"), (3, "c")] {
-        join(&mut scheduler, joining(id, address, None)).unwrap();
+        join(&mut scheduler, join_request(id, address, None)).unwrap();
     }
     let mut now = Now::default();
     let mut report = RegionInfo {
@@ -232,17 +248,17 @@ fn a_machine_with_a_new_disk_is_taken_at_its_old_address_and_filled() {
     let _ = scheduler.region_heartbeat(report.clone()).unwrap();
 
     // Store 3 sent a heartbeat just now, but its machine comes back with a new disk and store id.
-    join(&mut scheduler, joining(4, "c", None)).unwrap();
+    join(&mut scheduler, join_request(4, "c", None)).unwrap();
     assert_eq!((state(&scheduler, 3), state(&scheduler, 4)), (StoreState::Offline, StoreState::Up));
     for _ in 0..60 {
         now.monotonic += Duration::from_secs(1);
         alive(&mut scheduler, now, &[1, 2, 4]);
-        let order = scheduler.region_heartbeat(report.clone()).unwrap().value;
-        if let Some(order) = order {
-            crate::testing::execute(&mut report, &order.instruction, false).unwrap();
+        let step = scheduler.region_heartbeat(report.clone()).unwrap().value;
+        if let Some(step) = step {
+            crate::testing::execute(&mut report, &step.instruction, false).unwrap();
         }
-        let living = report.region.peers.iter().filter(|peer| peer.store_id != StoreId(3));
-        assert!(2 <= living.count(), "the region should keep its quorum throughout");
+        let surviving = report.region.peers.iter().filter(|peer| peer.store_id != StoreId(3));
+        assert!(2 <= surviving.count(), "the region should keep its quorum throughout");
     }
     let mut stores: Vec<u64> = report.region.peers.iter().map(|peer| peer.store_id.0).collect();
     stores.sort_unstable();
@@ -251,43 +267,43 @@ fn a_machine_with_a_new_disk_is_taken_at_its_old_address_and_filled() {
 }
 
 #[test]
-fn a_store_that_moves_to_the_address_of_an_empty_one_does_not_remove_it() {
+fn moving_to_empty_stores_address_does_not_remove_it() {
     let mut scheduler = cluster();
-    join(&mut scheduler, joining(2, "b", None)).unwrap();
+    join(&mut scheduler, join_request(2, "b", None)).unwrap();
     for seconds in [0, 3600] {
         scheduler.tick(Now { monotonic: Duration::from_secs(seconds), ..Now::default() });
     }
-    join(&mut scheduler, joining(1, "b", None)).unwrap();
-    join(&mut scheduler, joining(2, "a", None)).unwrap();
+    join(&mut scheduler, join_request(1, "b", None)).unwrap();
+    join(&mut scheduler, join_request(2, "a", None)).unwrap();
     assert_eq!([state(&scheduler, 1), state(&scheduler, 2)], [StoreState::Up; 2]);
 }
 
 #[test]
-fn a_machine_that_was_started_without_its_disk_stays_when_it_has_it_again() {
+fn displaced_store_returns_to_up_when_disk_is_restored() {
     let mut scheduler = cluster();
     let region = region(vec![peer(11, 1)]);
     let report = RegionInfo { region, leader: Some(peer(11, 1)), ..RegionInfo::default() };
     let _ = scheduler.region_heartbeat(report).unwrap();
-    join(&mut scheduler, joining(2, "a", None)).unwrap();
+    join(&mut scheduler, join_request(2, "a", None)).unwrap();
     assert_eq!(state(&scheduler, 1), StoreState::Offline);
-    join(&mut scheduler, joining(1, "a", None)).unwrap();
+    join(&mut scheduler, join_request(1, "a", None)).unwrap();
     assert_eq!(state(&scheduler, 1), StoreState::Up);
 
     // A store that an administrator decommissioned stays offline across restarts.
     let _ = scheduler.remove_store(StoreId(1)).unwrap();
-    join(&mut scheduler, joining(1, "c", None)).unwrap();
+    join(&mut scheduler, join_request(1, "c", None)).unwrap();
     assert_eq!(state(&scheduler, 1), StoreState::Offline);
 }
 
 #[test]
-fn a_store_that_moves_to_the_address_of_another_sends_nobody_away() {
+fn swapping_addresses_decommissions_neither_store() {
     let mut scheduler = cluster();
-    join(&mut scheduler, joining(2, "b", None)).unwrap();
+    join(&mut scheduler, join_request(2, "b", None)).unwrap();
     let report = region(vec![peer(11, 1), peer(12, 2)]);
     let report = RegionInfo { region: report, leader: Some(peer(11, 1)), ..RegionInfo::default() };
     let _ = scheduler.region_heartbeat(report).unwrap();
-    join(&mut scheduler, joining(2, "a", None)).unwrap();
-    join(&mut scheduler, joining(1, "b", None)).unwrap();
+    join(&mut scheduler, join_request(2, "a", None)).unwrap();
+    join(&mut scheduler, join_request(1, "b", None)).unwrap();
     assert_eq!((state(&scheduler, 1), state(&scheduler, 2)), (StoreState::Up, StoreState::Up));
     assert!(LogPosition(1) < scheduler.position());
 }

@@ -12,7 +12,7 @@ use types::{
 use super::{Change, Plan, Step};
 use crate::{
     LogPosition,
-    cluster::{Liveness, Picture, RegionInfo, is_joint},
+    cluster::{ClusterView, Liveness, RegionInfo, is_joint},
     config::ChangeStyle,
 };
 
@@ -21,7 +21,7 @@ use crate::{
 pub(crate) struct Draft {
     pub(crate) steps: Vec<Step>,
     /// The log position that must be durable before the peer ids in the steps are sent.
-    pub(crate) rests_on: LogPosition,
+    pub(crate) depends_on: LogPosition,
 }
 
 impl Plan {
@@ -41,11 +41,11 @@ impl Plan {
 pub(crate) fn build(
     plan: &Plan,
     region: &RegionInfo,
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     new: PeerId,
 ) -> Option<Vec<Step>> {
     let peer_on = |store| region.region.peer_on(store).copied();
-    let style = picture.config.change_style;
+    let style = view.config.change_style;
     if region.is_joint() && !matches!(plan.change, Change::LeaveJoint) {
         return None;
     }
@@ -67,13 +67,13 @@ pub(crate) fn build(
             let peer = peer_on(store)?;
             let mut steps = Vec::new();
             if region.is_led_by(store) && !mutant!("leaders_are_removed") {
-                let to = picture.best_leader(region, store)?;
+                let to = view.best_leader(region, store)?;
                 steps.push(Step::TransferLeader { from: store, to });
             }
             steps.push(Step::RemovePeer { peer });
             Some(steps)
         }
-        Change::Replace { from, to } => replace(region, picture, from, to, new),
+        Change::Replace { from, to } => replace(region, view, from, to, new),
         Change::TransferLeader { to } => {
             let from = region.leader?.store_id;
             let voter = peer_on(to).filter(|peer| peer.role != PeerRole::Learner);
@@ -85,7 +85,7 @@ pub(crate) fn build(
             let leaving = changing(PeerRole::DemotingVoter);
             if let Some(leader) = leaving.map(|peer| peer.store_id).find(|&s| region.is_led_by(s)) {
                 sometimes!("the leader is a demoting voter in a joint configuration");
-                let to = picture.best_leader(region, leader)?;
+                let to = view.best_leader(region, leader)?;
                 steps.push(Step::TransferLeader { from: leader, to });
             }
             let peers = region.region.peers.iter().filter(|peer| is_joint(peer.role)).count();
@@ -104,7 +104,7 @@ pub(crate) fn build(
 
 fn replace(
     region: &RegionInfo,
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     from: StoreId,
     to: StoreId,
     new: PeerId,
@@ -114,7 +114,7 @@ fn replace(
         return None;
     }
     let mut steps = Vec::new();
-    let style = picture.config.change_style;
+    let style = view.config.change_style;
     let promote = match region.region.peer_on(to) {
         Some(learner) if learner.role == PeerRole::Learner => *learner,
         Some(_) => return None,
@@ -127,38 +127,39 @@ fn replace(
             peer
         }
     };
-    let leads = region.is_led_by(from) && !mutant!("leaders_are_removed");
+    let is_leader = region.is_led_by(from) && !mutant!("leaders_are_removed");
     // Prefer an existing voter as the transferee, because the new voter cannot take over until it
     // has caught up.
-    let next_leader = picture.best_leader(region, from);
+    let next_leader = view.best_leader(region, from);
     let transfer = |to| Step::TransferLeader { from, to };
     let is_dead =
-        picture.health.is_lost(region, &old) || picture.health.liveness(from) != Liveness::Serving;
+        view.health.is_lost(region, &old) || view.health.liveness(from) != Liveness::Serving;
     let remove = Step::RemovePeer { peer: old };
     match style {
         ChangeStyle::Joint => {
-            steps.extend(next_leader.filter(|_| leads).map(transfer));
+            steps.extend(next_leader.filter(|_| is_leader).map(transfer));
             steps.push(Step::EnterJoint { promote, demote: old });
-            steps.extend((leads && next_leader.is_none()).then(|| transfer(to)));
+            steps.extend((is_leader && next_leader.is_none()).then(|| transfer(to)));
             steps.push(Step::LeaveJoint { peers: 2 });
             steps.push(remove);
         }
         ChangeStyle::OneByOne => {
             steps.push(Step::PromoteLearner { peer: promote });
-            steps.extend(leads.then(|| transfer(next_leader.unwrap_or(to))));
+            steps.extend(is_leader.then(|| transfer(next_leader.unwrap_or(to))));
             steps.push(remove);
         }
         // With one voter down and a new one still empty, the region could lose its quorum. Remove
         // the down voter first.
         ChangeStyle::Direct if is_dead => steps.insert(0, remove),
         ChangeStyle::Direct => {
-            steps.extend(leads.then(|| transfer(next_leader.unwrap_or(to))));
+            steps.extend(is_leader.then(|| transfer(next_leader.unwrap_or(to))));
             steps.push(remove);
         }
     }
     if mutant!("the_old_goes_before_the_new_comes") {
-        let place = steps.iter().position(|step| matches!(step, Step::RemovePeer { .. }))?;
-        let (remove, transfer) = (steps.remove(place), next_leader.filter(|_| leads).map(transfer));
+        let index = steps.iter().position(|step| matches!(step, Step::RemovePeer { .. }))?;
+        let (remove, transfer) =
+            (steps.remove(index), next_leader.filter(|_| is_leader).map(transfer));
         steps = transfer.into_iter().chain([remove, Step::AddLearner { peer: promote }]).collect();
         steps.push(Step::PromoteLearner { peer: promote });
     }

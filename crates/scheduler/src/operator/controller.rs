@@ -8,11 +8,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use types::{
     RegionId,
-    limits::{OPERATOR_RECORD_TTL, ORDERS_WAITING_MAX},
+    limits::{OPERATOR_RECORD_TTL, OPERATOR_STEPS_WAITING_MAX},
     marks::{mutant, sometimes},
 };
 
-use super::{Cause, Operator, OperatorInfo, Order, Verdict};
+use super::{Cause, DispatchedStep, Operator, OperatorInfo, Progress};
 use crate::{
     LogPosition, ScheduleConfig,
     cluster::{Health, RegionInfo, RegionTree},
@@ -50,7 +50,7 @@ pub(crate) enum Class {
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     /// At most one step per region. A newer step replaces an unsent one.
-    pub(crate) orders: BTreeMap<RegionId, Order>,
+    pub(crate) steps: BTreeMap<RegionId, DispatchedStep>,
     pub(crate) after: LogPosition,
 }
 
@@ -81,7 +81,7 @@ impl Operators {
     }
 
     /// Returns whether the class is below its concurrency limit.
-    pub(crate) fn has_room_for(&self, class: Class, config: &ScheduleConfig) -> bool {
+    pub(crate) fn has_capacity_for(&self, class: Class, config: &ScheduleConfig) -> bool {
         let limit = match class {
             Class::Admin => return true,
             Class::Repair => config.replica_schedule_limit,
@@ -93,13 +93,13 @@ impl Operators {
 
     /// Returns whether an operator with this priority can start, i.e. the region has no operator of
     /// equal or higher priority.
-    pub(crate) fn may_begin(&self, region: RegionId, priority: super::Priority) -> bool {
+    pub(crate) fn can_start(&self, region: RegionId, priority: super::Priority) -> bool {
         mutant!("several_operators_for_a_region")
             || self.get(region).is_none_or(|running| running.priority < priority)
     }
 
     /// Starts an operator, replacing any running one, and queues its first step.
-    pub(crate) fn begin(
+    pub(crate) fn start(
         &mut self,
         operator: Operator,
         region: &RegionInfo,
@@ -111,8 +111,8 @@ impl Operators {
             self.end(operator.region, Status::Replaced, now);
         }
         self.running.insert(operator.region, operator);
-        if let Some((order, after)) = self.on_report(region, health, now) {
-            self.push(order, after);
+        if let Some((step, after)) = self.on_report(region, health, now) {
+            self.push(step, after);
         }
     }
 
@@ -132,39 +132,43 @@ impl Operators {
         region: &RegionInfo,
         health: &Health<'_>,
         now: Duration,
-    ) -> Option<(Order, LogPosition)> {
+    ) -> Option<(DispatchedStep, LogPosition)> {
         let operator = self.running.get_mut(&region.region.id)?;
         // Drop any queued step, since it was based on an older heartbeat.
-        self.outbox.orders.remove(&region.region.id);
+        self.outbox.steps.remove(&region.region.id);
         let leader = region.leader?;
-        let instruction = match operator.judge(region, health) {
-            Verdict::Ask(instruction) => instruction,
-            Verdict::Wait => return None,
-            Verdict::Over(status) => {
+        let instruction = match operator.advance(region, health) {
+            Progress::Dispatch(instruction) => instruction,
+            Progress::Wait => return None,
+            Progress::Finished(status) => {
                 self.end(region.region.id, status, now);
                 return None;
             }
         };
         operator.next_push = now + PUSH_INTERVAL;
-        let order =
-            Order { region: region.region.id, epoch: region.region.epoch, leader, instruction };
-        Some((order, operator.rests_on))
+        let step = DispatchedStep {
+            region: region.region.id,
+            epoch: region.region.epoch,
+            leader,
+            instruction,
+        };
+        Some((step, operator.depends_on))
     }
 
     /// Times out overdue operators, resends unfinished steps, and drops old operator results.
     pub(crate) fn on_tick(&mut self, regions: &RegionTree, health: &Health<'_>, now: Duration) {
         self.finished.retain(|_, (_, end)| now.saturating_sub(*end) < OPERATOR_RECORD_TTL);
-        let needs_care = |operator: &&Operator| {
+        let is_due = |operator: &&Operator| {
             operator.next_push <= now
-                || operator.is_late(now)
+                || operator.is_timed_out(now)
                 || regions.get(operator.region).is_none()
         };
-        let due = self.running.values().filter(needs_care);
+        let due = self.running.values().filter(is_due);
         let due: Vec<RegionId> = due.map(|operator| operator.region).collect();
         for id in due {
             let operator = self.running.get_mut(&id).expect("a due operator should be running");
             operator.next_push = now + PUSH_INTERVAL;
-            let late = operator.is_late(now);
+            let late = operator.is_timed_out(now);
             let Some(region) = regions.get(id) else {
                 self.end(id, Status::Canceled("the region no longer exists"), now);
                 continue;
@@ -172,29 +176,29 @@ impl Operators {
             if late {
                 sometimes!("an operator times out");
                 self.end(id, Status::Timeout, now);
-            } else if let Some((order, after)) = self.on_report(region, health, now) {
-                self.push(order, after);
+            } else if let Some((step, after)) = self.on_report(region, health, now) {
+                self.push(step, after);
             }
         }
     }
 
     /// Takes the steps to push without waiting for a heartbeat, and the log position that must be
     /// durable first.
-    pub(crate) fn take_orders(&mut self) -> Outbox {
+    pub(crate) fn take_steps(&mut self) -> Outbox {
         std::mem::take(&mut self.outbox)
     }
 
-    fn push(&mut self, order: Order, after: LogPosition) {
-        let orders = &mut self.outbox.orders;
-        if orders.len() < ORDERS_WAITING_MAX || orders.contains_key(&order.region) {
-            orders.insert(order.region, order);
+    fn push(&mut self, step: DispatchedStep, after: LogPosition) {
+        let steps = &mut self.outbox.steps;
+        if steps.len() < OPERATOR_STEPS_WAITING_MAX || steps.contains_key(&step.region) {
+            steps.insert(step.region, step);
             self.outbox.after = self.outbox.after.max(after);
         }
     }
 
     fn end(&mut self, region: RegionId, status: Status, now: Duration) {
         let operator = self.running.remove(&region).expect("only a running operator can end");
-        self.outbox.orders.remove(&region);
+        self.outbox.steps.remove(&region);
         self.finished.insert(region, (operator.info(status), now));
     }
 }
@@ -209,7 +213,7 @@ impl Operator {
         }
     }
 
-    fn is_late(&self, now: Duration) -> bool {
+    fn is_timed_out(&self, now: Duration) -> bool {
         self.timeout() < now.saturating_sub(self.started)
     }
 }

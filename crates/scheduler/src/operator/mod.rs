@@ -23,7 +23,7 @@ use types::{
 pub(crate) use build::{Draft, build};
 pub use controller::Status;
 pub(crate) use controller::{Class, Operators};
-use step::Permission;
+use step::Precondition;
 pub use step::Step;
 
 use crate::{
@@ -154,7 +154,7 @@ pub enum PeerChangeKind {
 
 /// An operator step addressed to a region leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
+pub struct DispatchedStep {
     /// The target region.
     pub region: RegionId,
     /// The region epoch from the last heartbeat. The leader ignores the step if its epoch differs.
@@ -199,23 +199,23 @@ pub(crate) struct Operator {
     next_push: Duration,
     /// The log position that must be durable before any step is sent, because steps contain newly
     /// allocated peer ids.
-    rests_on: LogPosition,
+    depends_on: LogPosition,
 }
 
 /// The result of checking an operator against a region heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Verdict {
+enum Progress {
     /// Send this instruction to the region leader.
-    Ask(Instruction),
+    Dispatch(Instruction),
     /// There is nothing to send yet.
     Wait,
     /// The operator has ended with this status.
-    Over(Status),
+    Finished(Status),
 }
 
 impl Operator {
     pub(crate) fn new(plan: &Plan, draft: Draft, origin: RegionEpoch, now: Duration) -> Operator {
-        let Draft { steps, rests_on } = draft;
+        let Draft { steps, depends_on } = draft;
         assert!(!steps.is_empty(), "an operator must have at least one step");
         let Plan { region, desc, cause, priority, .. } = *plan;
         let (started, next_push) = (now, now);
@@ -229,7 +229,7 @@ impl Operator {
             done: 0,
             started,
             next_push,
-            rests_on,
+            depends_on,
         }
     }
 
@@ -268,35 +268,39 @@ impl Operator {
     }
 
     /// Advances past the steps that the heartbeat shows as finished, and returns what to do next.
-    fn judge(&mut self, region: &RegionInfo, health: &Health<'_>) -> Verdict {
+    fn advance(&mut self, region: &RegionInfo, health: &Health<'_>) -> Progress {
         while let Some(step) = self.steps.get(self.done)
             && step.is_done(region, self.origin)
         {
             self.done += 1;
         }
-        let Some(step) = self.steps.get(self.done) else { return Verdict::Over(Status::Success) };
+        let Some(step) = self.steps.get(self.done) else {
+            return Progress::Finished(Status::Success);
+        };
         let epoch = region.region.epoch;
         if !mutant!("operators_ignore_the_epoch") {
             if epoch.version != self.origin.version {
                 sometimes!("an operator is cancelled by a region split");
-                return Verdict::Over(Status::Canceled("the region's key range changed"));
+                return Progress::Finished(Status::Canceled("the region's key range changed"));
             }
             let ours: u64 =
                 self.steps[..=self.done].iter().map(|step| step.conf_ver_changes(region)).sum();
             if self.origin.conf_ver + ours < epoch.conf_ver {
                 sometimes!("an operator is cancelled by an unrelated conf change");
-                return Verdict::Over(Status::Canceled("an unrelated conf change was applied to the region"));
+                return Progress::Finished(Status::Canceled(
+                    "an unrelated conf change was applied to the region",
+                ));
             }
         }
-        match step.permission(region, health) {
-            Permission::Given => Verdict::Ask(step.instruction(region)),
-            Permission::Wait => Verdict::Wait,
-            Permission::Never(why) => Verdict::Over(Status::Canceled(why)),
+        match step.check_precondition(region, health) {
+            Precondition::Met => Progress::Dispatch(step.instruction(region)),
+            Precondition::Wait => Progress::Wait,
+            Precondition::Failed(reason) => Progress::Finished(Status::Canceled(reason)),
         }
     }
 
     /// Adds the effect of the operator's unfinished steps to the store loads.
-    pub(crate) fn weigh(&self, region: &RegionInfo, loads: &mut BTreeMap<StoreId, Load>) {
+    pub(crate) fn add_influence(&self, region: &RegionInfo, loads: &mut BTreeMap<StoreId, Load>) {
         let weight = region.weight();
         let mut change = |store: StoreId, change: &dyn Fn(&mut Load)| {
             if let Some(load) = loads.get_mut(&store) {

@@ -66,12 +66,12 @@ pub enum Step {
 
 /// The result of checking a step's preconditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Permission {
-    Given,
+pub(super) enum Precondition {
+    Met,
     /// The step is not safe yet, but may become safe later.
     Wait,
     /// The step cannot succeed, for the given reason.
-    Never(&'static str),
+    Failed(&'static str),
 }
 
 impl Step {
@@ -122,7 +122,11 @@ impl Step {
     }
 
     /// Checks whether the step can be sent safely, given the region's last heartbeat.
-    pub(super) fn permission(&self, region: &RegionInfo, health: &Health<'_>) -> Permission {
+    pub(super) fn check_precondition(
+        &self,
+        region: &RegionInfo,
+        health: &Health<'_>,
+    ) -> Precondition {
         let peers = &region.region.peers;
         let voters = || peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let known = |peer: &Peer| peer_by_id(region, peer.id);
@@ -131,71 +135,75 @@ impl Step {
                 if known(peer).is_some() {
                     // The peer exists and is catching up. Stop waiting if its store is down.
                     return match health.liveness(peer.store_id) {
-                        Liveness::Down => Permission::Never("the new peer's store is down"),
-                        Liveness::Disconnected | Liveness::Serving => Permission::Wait,
+                        Liveness::Down => Precondition::Failed("the new peer's store is down"),
+                        Liveness::Disconnected | Liveness::Serving => Precondition::Wait,
                     };
                 }
                 if region.region.peer_on(peer.store_id).is_some() {
-                    return Permission::Never("the target store already has a peer of this region");
+                    return Precondition::Failed(
+                        "the target store already has a peer of this region",
+                    );
                 }
                 if !health.is_serving(peer.store_id) {
-                    return Permission::Never("the new peer's store is not serving");
+                    return Precondition::Failed("the new peer's store is not serving");
                 }
-                let with_it = voters().chain([peer]);
+                let new_voters = voters().chain([peer]);
                 match self {
-                    Step::AddPeer { .. } if !majority_beside(health, region, with_it, peer) => {
-                        Permission::Wait
+                    Step::AddPeer { .. }
+                        if !has_quorum_without(health, region, new_voters, peer) =>
+                    {
+                        Precondition::Wait
                     }
-                    _ => Permission::Given,
+                    _ => Precondition::Met,
                 }
             }
             Step::PromoteLearner { peer } => {
                 let Some(learner) = known(peer) else {
-                    return Permission::Never("the learner no longer exists");
+                    return Precondition::Failed("the learner no longer exists");
                 };
-                becoming_voter(region, health, learner, voters().chain([learner]))
+                check_promotion(region, health, learner, voters().chain([learner]))
             }
             Step::EnterJoint { promote, demote } => {
                 let Some(learner) = known(promote) else {
-                    return Permission::Never("the learner no longer exists");
+                    return Precondition::Failed("the learner no longer exists");
                 };
                 if known(demote).is_none_or(|voter| voter.role != PeerRole::Voter) {
-                    return Permission::Never("the peer to demote is no longer a voter");
+                    return Precondition::Failed("the peer to demote is no longer a voter");
                 }
                 let afterwards = voters().filter(|voter| voter.id != demote.id).chain([learner]);
-                becoming_voter(region, health, learner, afterwards)
+                check_promotion(region, health, learner, afterwards)
             }
             Step::LeaveJoint { .. } => {
-                let leader_goes = region.leader.is_some_and(|leader| {
+                let is_leader_demoting = region.leader.is_some_and(|leader| {
                     peer_by_id(region, leader.id)
                         .is_some_and(|leader| leader.role == PeerRole::DemotingVoter)
                 });
                 let afterwards = voters().filter(|peer| peer.role != PeerRole::DemotingVoter);
-                if leader_goes {
-                    Permission::Never("leaving the joint state would demote the leader")
+                if is_leader_demoting {
+                    Precondition::Failed("leaving the joint state would demote the leader")
                 } else if health.has_majority(region, afterwards) {
-                    Permission::Given
+                    Precondition::Met
                 } else {
-                    Permission::Wait
+                    Precondition::Wait
                 }
             }
             Step::RemovePeer { peer } => {
-                let Some(peer) = known(peer) else { return Permission::Wait };
+                let Some(peer) = known(peer) else { return Precondition::Wait };
                 if region.is_led_by(peer.store_id) && !mutant!("leaders_are_removed") {
-                    return Permission::Never("the peer to remove is the leader");
+                    return Precondition::Failed("the peer to remove is the leader");
                 }
                 if is_joint(peer.role) {
-                    return Permission::Never("the peer to remove is in a joint state");
+                    return Precondition::Failed("the peer to remove is in a joint state");
                 }
                 let rest = voters().filter(|voter| voter.id != peer.id);
                 if peer.role == PeerRole::Learner
                     || health.has_majority(region, rest)
                     || mutant!("removals_ignore_the_majority")
                 {
-                    Permission::Given
+                    Precondition::Met
                 } else {
                     sometimes!("a peer removal waits for a healthy quorum");
-                    Permission::Wait
+                    Precondition::Wait
                 }
             }
             Step::TransferLeader { to, .. } => {
@@ -204,17 +212,17 @@ impl Step {
                     .peer_on(*to)
                     .filter(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter));
                 let Some(voter) = voter else {
-                    return Permission::Never("the target store has no voter of this region");
+                    return Precondition::Failed("the target store has no voter of this region");
                 };
                 if health.is_healthy(region, voter) {
-                    Permission::Given
+                    Precondition::Met
                 } else if health.liveness(*to) == Liveness::Serving {
-                    Permission::Wait
+                    Precondition::Wait
                 } else {
-                    Permission::Never("the transferee's store is disconnected or down")
+                    Precondition::Failed("the transferee's store is disconnected or down")
                 }
             }
-            Step::Split { .. } => Permission::Given,
+            Step::Split { .. } => Precondition::Met,
         }
     }
 
@@ -232,7 +240,10 @@ impl Step {
                 Instruction::ChangePeer(change(PeerChangeKind::Remove, *peer))
             }
             Step::TransferLeader { to, .. } => Instruction::TransferLeader {
-                to: *region.region.peer_on(*to).expect("the precondition check should have found the transferee"),
+                to: *region
+                    .region
+                    .peer_on(*to)
+                    .expect("the precondition check should have found the transferee"),
             },
             Step::EnterJoint { promote, demote } => Instruction::ChangePeers(vec![
                 change(PeerChangeKind::Voter, *promote),
@@ -245,29 +256,29 @@ impl Step {
 }
 
 /// Checks whether `learner` can be promoted safely. `afterwards` is the resulting set of voters.
-fn becoming_voter<'p>(
+fn check_promotion<'p>(
     region: &RegionInfo,
     health: &Health<'_>,
     learner: &Peer,
     afterwards: impl IntoIterator<Item = &'p Peer>,
-) -> Permission {
+) -> Precondition {
     match health.state(learner.store_id) {
         Some(StoreState::Up) => {}
         Some(StoreState::Offline | StoreState::Tombstone) | None => {
-            return Permission::Never("the learner's store is offline or removed");
+            return Precondition::Failed("the learner's store is offline or removed");
         }
     }
     if health.is_lost(region, learner) {
-        Permission::Never("the learner's store is down")
+        Precondition::Failed("the learner's store is down")
     } else if health.is_healthy(region, learner) && health.has_majority(region, afterwards) {
-        Permission::Given
+        Precondition::Met
     } else {
-        Permission::Wait
+        Precondition::Wait
     }
 }
 
 /// Returns whether `voters` have a healthy quorum without counting `empty`, which has no data yet.
-fn majority_beside<'p>(
+fn has_quorum_without<'p>(
     health: &Health<'_>,
     region: &RegionInfo,
     voters: impl IntoIterator<Item = &'p Peer>,

@@ -9,9 +9,9 @@
 mod rebuild;
 mod regions;
 
-pub use rebuild::{Rebuilt, Unusable, rebuild};
-pub(crate) use regions::is_anything_lost;
-pub use regions::{Alone, Empty, RegionsPlan, Waiting, plan_regions};
+pub use rebuild::{RebuildError, Rebuilt, rebuild};
+pub(crate) use regions::needs_recovery;
+pub use regions::{BlockedRegion, EmptyRegion, ForceLeader, RegionsPlan, plan_regions};
 
 use types::{Bytes, Inventory, KeyRange};
 

@@ -7,17 +7,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{ApiMode, ClusterId, Holds, KeyRange, Region, Seen, StoreId, TimeStamp, limits};
+use types::{
+    ApiMode, ClusterId, KeyRange, Region, ReplicaContents, Seen, StoreId, TimeStamp, limits,
+};
 
 use super::{Survivor, holes};
 use crate::{ClusterConfig, Now, Record, Scheduler, Store, StoreState};
 
 /// The reason why a scheduler cannot be rebuilt from the stores' reports.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
+pub enum RebuildError {
     /// The list of stores is empty.
     #[error("no stores were queried")]
-    Nobody,
+    NoStores,
     /// The stores belong to different clusters.
     #[error("store {} belongs to cluster {}, but store {} belongs to cluster {}", one.0, one.1, other.0, other.1)]
     SeveralClusters {
@@ -28,7 +30,7 @@ pub enum Unusable {
     },
     /// Two stores have the same id, so one is a copy of the other's data directory.
     #[error("two of the queried stores have store id {store}: one is a copy")]
-    Twice {
+    DuplicateStore {
         /// The duplicate store id.
         store: StoreId,
     },
@@ -60,33 +62,33 @@ pub struct Rebuilt {
 ///
 /// # Errors
 /// Returns an error if the reports conflict, or contain no stores or no regions.
-pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, Unusable> {
-    let first = &survivors.first().ok_or(Unusable::Nobody)?.inventory;
+pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
+    let first = &survivors.first().ok_or(RebuildError::NoStores)?.inventory;
     let mut stores = BTreeMap::new();
     let mut seen = Seen::default();
     for Survivor { store, inventory } in survivors {
         if inventory.cluster_id != first.cluster_id {
             let of = |inventory: &types::Inventory| (inventory.store_id, inventory.cluster_id);
-            return Err(Unusable::SeveralClusters { one: of(first), other: of(inventory) });
+            return Err(RebuildError::SeveralClusters { one: of(first), other: of(inventory) });
         }
         let id = inventory.store_id;
         let store = Store { id, state: StoreState::Up, ..store.clone() };
         if stores.insert(id, store).is_some() {
-            return Err(Unusable::Twice { store: id });
+            return Err(RebuildError::DuplicateStore { store: id });
         }
         seen = seen.and(inventory.seen);
     }
     let regions = newest_regions(survivors);
     if regions.is_empty() {
-        return Err(Unusable::NoRegions);
+        return Err(RebuildError::NoRegions);
     }
-    let named: BTreeSet<StoreId> =
+    let referenced: BTreeSet<StoreId> =
         regions.iter().flat_map(|region| &region.peers).map(|peer| peer.store_id).collect();
     seen.id = seen.id.max(highest_id(survivors));
     Ok(Rebuilt {
         cluster_id: first.cluster_id,
         api_mode: first.api_mode,
-        missing: named.into_iter().filter(|id| !stores.contains_key(id)).collect(),
+        missing: referenced.into_iter().filter(|id| !stores.contains_key(id)).collect(),
         stores: stores.into_values().collect(),
         holes: holes(regions.iter().map(|region| &region.range)),
         regions,
@@ -115,7 +117,7 @@ impl Rebuilt {
             scheduler.commit(Record::ConfigPut(config));
         }
         if let Some(mode) = seen.key_mode.filter(|_| api_mode == ApiMode::V1) {
-            scheduler.commit(Record::KeyModeLatched(mode));
+            scheduler.commit(Record::KeyModePinned(mode));
         }
         let missing = missing.into_iter().map(|id| Store { id, ..Store::default() });
         for store in stores.into_iter().chain(missing) {
@@ -137,8 +139,10 @@ impl Rebuilt {
 /// Returns the newest non-overlapping regions across all stores, in key order.
 fn newest_regions(survivors: &[Survivor]) -> Vec<Region> {
     let replicas = survivors.iter().flat_map(|survivor| &survivor.inventory.replicas);
-    let mut regions: Vec<&Region> =
-        replicas.filter(|found| found.holds != Holds::Nothing).map(|found| &found.region).collect();
+    let mut regions: Vec<&Region> = replicas
+        .filter(|found| found.holds != ReplicaContents::Nothing)
+        .map(|found| &found.region)
+        .collect();
     regions.sort_by_key(|region| (region.epoch.version, region.epoch.conf_ver));
     let mut tree = crate::cluster::RegionTree::default();
     for region in regions.into_iter().filter(|region| !region.range.is_empty()) {
@@ -154,8 +158,8 @@ fn highest_id(survivors: &[Survivor]) -> u64 {
     inventories.fold(0, |highest, inventory| {
         let regions = inventory.replicas.iter().map(|found| &found.region);
         let ids = regions.flat_map(|region| {
-            let of_peers = region.peers.iter().flat_map(|peer| [peer.id.0, peer.store_id.0]);
-            of_peers.chain([region.id.0])
+            let peer_ids = region.peers.iter().flat_map(|peer| [peer.id.0, peer.store_id.0]);
+            peer_ids.chain([region.id.0])
         });
         ids.fold(highest.max(inventory.store_id.0), u64::max)
     })
@@ -202,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_regions_count_and_who_was_not_asked_is_named() {
+    fn rebuild_picks_newest_regions_and_lists_missing_stores() {
         let old = region(2, ("", ""), (3, 1), &[1, 2, 3]);
         let (left, right) =
             (region(2, ("", "m"), (3, 2), &[1, 2, 3]), region(50, ("m", ""), (5, 2), &[1, 2, 4]));
@@ -221,22 +225,24 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_or_knows_nothing_is_refused() {
+    fn rebuild_rejects_conflicting_or_empty_reports() {
         let everything = [region(2, ("", ""), (1, 1), &[1])];
         let mut other = survivor(2, &everything);
         other.inventory.cluster_id = ClusterId(8);
-        let refused = |survivors: &[Survivor]| rebuild(survivors).unwrap_err().to_string();
+        let error_message = |survivors: &[Survivor]| rebuild(survivors).unwrap_err().to_string();
         assert_eq!(
-            refused(&[survivor(1, &everything), other]),
+            error_message(&[survivor(1, &everything), other]),
             "store 1 belongs to cluster 7, but store 2 belongs to cluster 8"
         );
-        assert!(refused(&[survivor(1, &everything), survivor(1, &[])]).contains("one is a copy"));
-        assert_eq!(rebuild(&[survivor(1, &[])]), Err(Unusable::NoRegions));
-        assert_eq!(rebuild(&[]), Err(Unusable::Nobody));
+        assert!(
+            error_message(&[survivor(1, &everything), survivor(1, &[])]).contains("one is a copy")
+        );
+        assert_eq!(rebuild(&[survivor(1, &[])]), Err(RebuildError::NoRegions));
+        assert_eq!(rebuild(&[]), Err(RebuildError::NoStores));
     }
 
     #[test]
-    fn the_new_scheduler_gives_out_nothing_that_was_seen_and_survives_its_first_start() {
+    fn rebuilt_scheduler_resumes_above_seen_values_after_restart() {
         let mut one = survivor(1, &[region(2, ("", ""), (3, 1), &[1, 2])]);
         one.inventory.seen = Seen {
             id: 900,

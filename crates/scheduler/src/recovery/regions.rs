@@ -13,17 +13,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use types::{
-    Bytes, Holds, Inventory, KeyRange, LogPoint, Peer, PeerRole, Region, RegionEpoch, RegionId,
-    Replica, StoreId,
+    Bytes, Inventory, KeyRange, LogPoint, Peer, PeerRole, Region, RegionEpoch, RegionId, Replica,
+    ReplicaContents, StoreId,
 };
 
 /// An upper bound on the number of unreported conf changes that a lost peer could have applied. It
 /// is added to `conf_ver` to supersede such peers.
-const CHANGES_UNKNOWN_MAX: u64 = 1000;
+const UNREPORTED_CONF_CHANGES_MAX: u64 = 1000;
 
 /// A plan to force one surviving replica to become the region's sole voter and leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Alone {
+pub struct ForceLeader {
     /// The store that has the chosen replica.
     pub store: StoreId,
     /// The replica's current region epoch.
@@ -38,7 +38,7 @@ pub struct Alone {
 
 /// A plan to create an empty region for a key range with no surviving replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Empty {
+pub struct EmptyRegion {
     /// The store to create the region on.
     pub store: StoreId,
     /// The key range of the new region.
@@ -51,7 +51,7 @@ pub struct Empty {
 /// A region that cannot be recovered yet, because a store that may have a newer replica is
 /// unreachable or has only partial data so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Waiting {
+pub struct BlockedRegion {
     /// The id of the blocked region.
     pub region: RegionId,
     /// The stores that recovery is waiting for.
@@ -62,79 +62,84 @@ pub struct Waiting {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionsPlan {
     /// The regions to recover from a single replica. These are executed first.
-    pub alone: Vec<Alone>,
+    pub force_leaders: Vec<ForceLeader>,
     /// The empty regions to create once `force_leaders` is empty.
-    pub empty: Vec<Empty>,
+    pub empty: Vec<EmptyRegion>,
     /// The regions that cannot be recovered yet.
-    pub waiting: Vec<Waiting>,
+    pub waiting: Vec<BlockedRegion>,
     /// The number of regions that still have a quorum and are left unchanged.
     pub healthy: usize,
 }
 
 impl RegionsPlan {
     /// Returns whether recovery is complete.
-    pub fn is_over(&self) -> bool {
-        self.alone.is_empty() && self.empty.is_empty() && self.waiting.is_empty()
+    pub fn is_complete(&self) -> bool {
+        self.force_leaders.is_empty() && self.empty.is_empty() && self.waiting.is_empty()
     }
 }
 
 /// Plans the recovery of regions that lost their quorum with `lost_stores`. `survivors` contains
 /// the inventories of the remaining stores that responded, and `known` contains the scheduler's
 /// cached regions.
-pub fn plan_regions(gone: &BTreeSet<StoreId>, left: &[Inventory], known: &[Region]) -> RegionsPlan {
-    let situation = Situation::new(gone, left, known);
+pub fn plan_regions(
+    lost_stores: &BTreeSet<StoreId>,
+    survivors: &[Inventory],
+    known: &[Region],
+) -> RegionsPlan {
+    let planner = Planner::new(lost_stores, survivors, known);
     let mut plan = RegionsPlan::default();
     let mut covered = Vec::new();
-    for (id, found) in &situation.regions {
+    for (id, found) in &planner.regions {
         let mut range = found.newest.range.clone();
-        if !situation.has_lost_majority(&found.newest.peers) {
+        if !planner.has_lost_majority(&found.newest.peers) {
             plan.healthy += 1;
         } else {
-            match situation.revive(found) {
-                Ok(alone) => {
-                    range = alone.region.range.clone();
-                    plan.alone.push(alone);
+            match planner.plan_force_leader(found) {
+                Ok(force_leaders) => {
+                    range = force_leaders.region.range.clone();
+                    plan.force_leaders.push(force_leaders);
                 }
                 Err(stores) if stores.is_empty() => continue,
-                Err(stores) => plan.waiting.push(Waiting { region: *id, stores }),
+                Err(stores) => plan.waiting.push(BlockedRegion { region: *id, stores }),
             }
         }
         covered.push(range);
     }
     covered.sort_by(|one, other| one.start.cmp(&other.start));
     for hole in super::holes(covered.iter()) {
-        situation.fill(&hole, &mut plan);
+        planner.fill(&hole, &mut plan);
     }
     plan
 }
 
 /// The surviving replicas of one region.
-struct Found<'a> {
+struct SurvivingRegion<'a> {
     /// The newest region metadata among the replicas.
     newest: &'a Region,
     replicas: Vec<(StoreId, &'a Replica)>,
 }
 
-struct Situation<'a> {
-    gone: &'a BTreeSet<StoreId>,
-    left: BTreeSet<StoreId>,
-    regions: BTreeMap<RegionId, Found<'a>>,
+struct Planner<'a> {
+    lost_stores: &'a BTreeSet<StoreId>,
+    survivors: BTreeSet<StoreId>,
+    regions: BTreeMap<RegionId, SurvivingRegion<'a>>,
     known: &'a [Region],
 }
 
-impl<'a> Situation<'a> {
+impl<'a> Planner<'a> {
     fn new(
-        gone: &'a BTreeSet<StoreId>,
-        left: &'a [Inventory],
+        lost_stores: &'a BTreeSet<StoreId>,
+        survivors: &'a [Inventory],
         known: &'a [Region],
-    ) -> Situation<'a> {
-        let mut regions = BTreeMap::<RegionId, Found<'a>>::new();
-        for inventory in left {
+    ) -> Planner<'a> {
+        let mut regions = BTreeMap::<RegionId, SurvivingRegion<'a>>::new();
+        for inventory in survivors {
             let store = inventory.store_id;
-            let replicas = inventory.replicas.iter().filter(|found| found.holds != Holds::Nothing);
+            let replicas =
+                inventory.replicas.iter().filter(|found| found.holds != ReplicaContents::Nothing);
             for replica in replicas {
                 let region = &replica.region;
-                let new = || Found { newest: region, replicas: Vec::new() };
+                let new = || SurvivingRegion { newest: region, replicas: Vec::new() };
                 let found = regions.entry(region.id).or_insert_with(new);
                 if found.newest.epoch < region.epoch {
                     found.newest = region;
@@ -142,8 +147,8 @@ impl<'a> Situation<'a> {
                 found.replicas.push((store, replica));
             }
         }
-        let left = left.iter().map(|inventory| inventory.store_id).collect();
-        Situation { gone, left, regions, known }
+        let survivors = survivors.iter().map(|inventory| inventory.store_id).collect();
+        Planner { lost_stores, survivors, regions, known }
     }
 
     /// Returns whether these peers can no longer form a quorum. A joint configuration needs a
@@ -151,7 +156,8 @@ impl<'a> Situation<'a> {
     fn has_lost_majority(&self, peers: &[Peer]) -> bool {
         let is_lost = |votes: fn(PeerRole) -> bool| {
             let voters = peers.iter().filter(|peer| votes(peer.role));
-            let alive = voters.clone().filter(|peer| !self.gone.contains(&peer.store_id)).count();
+            let alive =
+                voters.clone().filter(|peer| !self.lost_stores.contains(&peer.store_id)).count();
             let all = voters.count();
             0 < all && 2 * alive <= all
         };
@@ -164,22 +170,23 @@ impl<'a> Situation<'a> {
 
     /// Plans a forced leader for a region without a quorum. On failure, returns the stores to wait
     /// for, or an empty list if no usable replica survives.
-    fn revive(&self, found: &Found<'a>) -> Result<Alone, Vec<StoreId>> {
+    fn plan_force_leader(&self, found: &SurvivingRegion<'a>) -> Result<ForceLeader, Vec<StoreId>> {
         let members = &found.newest.peers;
-        let silent = members
+        let unreachable = members
             .iter()
             .map(|peer| peer.store_id)
-            .filter(|store| !self.gone.contains(store) && !self.left.contains(store));
-        let busy = found.replicas.iter().filter(|(_, replica)| replica.holds == Holds::Part);
-        let waits: BTreeSet<StoreId> = silent.chain(busy.map(|(store, _)| *store)).collect();
+            .filter(|store| !self.lost_stores.contains(store) && !self.survivors.contains(store));
+        let busy =
+            found.replicas.iter().filter(|(_, replica)| replica.holds == ReplicaContents::Part);
+        let waits: BTreeSet<StoreId> = unreachable.chain(busy.map(|(store, _)| *store)).collect();
         if !waits.is_empty() {
             return Err(waits.into_iter().collect());
         }
-        let whole = found.replicas.iter().filter(|(_, replica)| {
+        let complete = found.replicas.iter().filter(|(_, replica)| {
             let is_member = members.iter().any(|peer| peer.id == replica.peer);
-            is_member && replica.holds == Holds::Data
+            is_member && replica.holds == ReplicaContents::Data
         });
-        let furthest = whole.max_by_key(|(store, replica)| {
+        let furthest = complete.max_by_key(|(store, replica)| {
             let votes = members
                 .iter()
                 .any(|peer| peer.id == replica.peer && peer.role != PeerRole::Learner);
@@ -187,19 +194,19 @@ impl<'a> Situation<'a> {
         });
         let Some((store, replica)) = furthest else { return Err(Vec::new()) };
         let region = &replica.region;
-        let lost = members
-            .iter()
-            .filter(|peer| peer.role != PeerRole::Learner && self.gone.contains(&peer.store_id));
-        let wanted = Region {
+        let lost = members.iter().filter(|peer| {
+            peer.role != PeerRole::Learner && self.lost_stores.contains(&peer.store_id)
+        });
+        let recovered = Region {
             id: region.id,
-            range: self.own_keys(region),
+            range: self.remaining_range(region),
             epoch: self.later_epoch(region),
             peers: vec![Peer { id: replica.peer, store_id: *store, role: PeerRole::Voter }],
         };
-        Ok(Alone {
+        Ok(ForceLeader {
             store: *store,
             epoch: region.epoch,
-            region: wanted,
+            region: recovered,
             last: replica.last,
             lost: lost.map(|peer| peer.store_id).collect(),
         })
@@ -207,7 +214,7 @@ impl<'a> Situation<'a> {
 
     /// Returns the region's key range without any part that a newer region has taken over. Only the
     /// end can shrink, because a region keeps its start key in a split.
-    fn own_keys(&self, region: &Region) -> KeyRange {
+    fn remaining_range(&self, region: &Region) -> KeyRange {
         let others = self.regions.values().map(|found| found.newest);
         let taken = others.filter(|other| {
             other.id != region.id
@@ -222,16 +229,19 @@ impl<'a> Situation<'a> {
 
     /// Returns an epoch that supersedes every known epoch for this region and its key range.
     fn later_epoch(&self, region: &Region) -> RegionEpoch {
-        let of_known = self.known.iter().filter(|known| {
+        let overlapping = self.known.iter().filter(|known| {
             known.id == region.id || !known.range.intersect(&region.range).is_empty()
         });
         let same = self.regions.get(&region.id).map(|found| found.newest);
-        let epochs = of_known.chain(same).map(|other| other.epoch);
+        let epochs = overlapping.chain(same).map(|other| other.epoch);
         let newest = epochs.fold(region.epoch, |newest, epoch| RegionEpoch {
             conf_ver: newest.conf_ver.max(epoch.conf_ver),
             version: newest.version.max(epoch.version),
         });
-        RegionEpoch { conf_ver: newest.conf_ver + CHANGES_UNKNOWN_MAX, version: newest.version + 1 }
+        RegionEpoch {
+            conf_ver: newest.conf_ver + UNREPORTED_CONF_CHANGES_MAX,
+            version: newest.version + 1,
+        }
     }
 
     /// Plans the recovery of a key range that no responding store covers. It is recreated empty
@@ -249,12 +259,13 @@ impl<'a> Situation<'a> {
             }
             start = part.end.clone();
             let alive = region.peers.iter().map(|peer| peer.store_id);
-            let alive: Vec<StoreId> = alive.filter(|store| !self.gone.contains(store)).collect();
-            let is_silent = |store: &StoreId| !self.left.contains(store);
-            match self.has_lost_majority(&region.peers) && !alive.iter().any(is_silent) {
-                true => self.begin(part, region.epoch.version + 1, plan),
+            let alive: Vec<StoreId> =
+                alive.filter(|store| !self.lost_stores.contains(store)).collect();
+            let is_unreachable = |store: &StoreId| !self.survivors.contains(store);
+            match self.has_lost_majority(&region.peers) && !alive.iter().any(is_unreachable) {
+                true => self.plan_empty_region(part, region.epoch.version + 1, plan),
                 // A replica may still exist, for example if it is being moved between stores.
-                false => plan.waiting.push(Waiting { region: region.id, stores: alive }),
+                false => plan.waiting.push(BlockedRegion { region: region.id, stores: alive }),
             }
             if start.is_empty() {
                 return;
@@ -268,30 +279,29 @@ impl<'a> Situation<'a> {
     /// Plans an empty region for a key range that the scheduler's cache does not cover either.
     fn fill_unknown(&self, range: KeyRange, plan: &mut RegionsPlan) {
         let versions = self.regions.values().map(|found| found.newest.epoch.version);
-        self.begin(range, versions.max().unwrap_or(0) + 1, plan);
+        self.plan_empty_region(range, versions.max().unwrap_or(0) + 1, plan);
     }
 
     /// Plans an empty region. Every plan picks the same store, which rejects duplicate requests.
     /// With different stores, a delayed request could create a second region for the same range.
     /// Normal scheduling spreads the regions afterwards.
-    fn begin(&self, range: KeyRange, version: u64, plan: &mut RegionsPlan) {
-        if let Some(&store) = self.left.first() {
-            plan.empty.push(Empty { store, range, version });
+    fn plan_empty_region(&self, range: KeyRange, version: u64, plan: &mut RegionsPlan) {
+        if let Some(&store) = self.survivors.first() {
+            plan.empty.push(EmptyRegion { store, range, version });
         }
     }
 }
 
 /// Returns whether any region in `known` lost its quorum with `lost_stores`, or the regions leave a
 /// gap in the key range.
-pub(crate) fn is_anything_lost<'a>(
-    gone: &BTreeSet<StoreId>,
+pub(crate) fn needs_recovery<'a>(
+    lost_stores: &BTreeSet<StoreId>,
     known: impl Iterator<Item = &'a Region>,
 ) -> bool {
-    let situation = Situation::new(gone, &[], &[]);
+    let planner = Planner::new(lost_stores, &[], &[]);
     let mut next = Some(Bytes::new());
     for region in known {
-        if next.as_ref() != Some(&region.range.start) || situation.has_lost_majority(&region.peers)
-        {
+        if next.as_ref() != Some(&region.range.start) || planner.has_lost_majority(&region.peers) {
             return true;
         }
         next = Some(region.range.end.clone()).filter(|end| !end.is_empty());

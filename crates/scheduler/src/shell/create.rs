@@ -16,7 +16,7 @@ use crate::{Result, Scheduler, storage::Storage};
 /// Returns `Storage` if the directory cannot be read, or its `FORMAT` file is corrupt or has a
 /// newer version.
 pub fn exists(fs: &dyn Fs, dir: &Path) -> Result<bool> {
-    Ok(data_dir::look(fs, dir)?.is_some() || Storage::is_begun(fs, dir)?)
+    Ok(data_dir::read_identity(fs, dir)?.is_some() || Storage::is_initialized(fs, dir)?)
 }
 
 /// Atomically and durably writes the state of `scheduler` to `dir`, from where the next start loads
@@ -27,8 +27,8 @@ pub fn exists(fs: &dyn Fs, dir: &Path) -> Result<bool> {
 /// returns `Storage` if the directory already contains a scheduler, which is left untouched.
 pub fn create(fs: Arc<dyn Fs>, dir: &Path, scheduler: &Scheduler) -> Result<()> {
     let (locked, member_id) = (LockedDir::lock(Arc::clone(&fs), dir)?, Options::MEMBER_ID);
-    if locked.is_new() && !Storage::is_begun(&*fs, dir)? {
-        return begin(fs, locked, scheduler, member_id, SCHEDULER_LOG_BYTES).map(drop);
+    if locked.is_new() && !Storage::is_initialized(&*fs, dir)? {
+        return init_directory(fs, locked, scheduler, member_id, SCHEDULER_LOG_BYTES).map(drop);
     }
     let found = recover(fs, dir, SCHEDULER_LOG_BYTES).map(|(found, _)| found.scheduler);
     if let Ok(found) = &found
@@ -38,14 +38,17 @@ pub fn create(fs: Arc<dyn Fs>, dir: &Path, scheduler: &Scheduler) -> Result<()> 
         // An earlier call was interrupted just before writing FORMAT.
         return Ok(locked.create(identity(found, member_id)).map(drop)?);
     }
-    let whose = match found {
+    let contents = match found {
         Ok(found) if found.is_bootstrapped().value => {
             format!("the scheduler of cluster {}", found.cluster_id())
         }
-        Ok(found) => format!("the scheduler of cluster {}, which no store has joined yet", found.cluster_id()),
+        Ok(found) => format!(
+            "the scheduler of cluster {}, which no store has joined yet",
+            found.cluster_id()
+        ),
         Err(error) => format!("unreadable scheduler data ({error})"),
     };
-    let detail = format!("already contains {whose}: move it away first");
+    let detail = format!("already contains {contents}: move it away first");
     Err(engine::Error::Mismatch { path: dir.to_owned(), detail }.into())
 }
 
@@ -63,7 +66,7 @@ pub fn create_joining(
     member_id: u64,
 ) -> Result<()> {
     let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
-    if locked.is_new() && Storage::is_begun(&*fs, dir)? {
+    if locked.is_new() && Storage::is_initialized(&*fs, dir)? {
         let detail = "already contains scheduler data: move it away first".to_owned();
         return Err(engine::Error::Mismatch { path: dir.to_owned(), detail }.into());
     }
@@ -77,7 +80,7 @@ pub fn create_joining(
 }
 
 /// Initializes an empty directory with the state of `scheduler`.
-pub(super) fn begin(
+pub(super) fn init_directory(
     fs: Arc<dyn Fs>,
     locked: LockedDir,
     scheduler: &Scheduler,

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::{Directory, Inside, Shared, past};
+use super::{Directory, LockedState, Shared, rebuild_state};
 use crate::{Error, Result, group::Task, storage::Storage};
 
 /// Runs until the scheduler has shut down and all pending records are written, or until an error
@@ -23,7 +23,7 @@ pub(super) fn run(shared: &Shared, storage: Storage, dir: &Directory) {
 /// The log writer's next action.
 enum Next {
     Write(Task),
-    BeginAgain,
+    Reload,
     Stop,
 }
 
@@ -34,22 +34,22 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &Directory) -> Result<()> {
                 let api_mode = task.api_mode();
                 let done = task.perform(&mut storage).map_err(poisoned)?;
                 if let Some(api_mode) = api_mode {
-                    dir.follow(api_mode).map_err(poisoned)?;
+                    dir.update_api_mode(api_mode).map_err(poisoned)?;
                 }
-                let mut inside = shared.lock()?;
+                let mut locked_state = shared.lock()?;
                 if storage.needs_snapshot() {
-                    inside.member.shorten_log();
+                    locked_state.member.request_compaction();
                 }
-                inside.member.task_done(done, shared.now())?;
-                shared.let_go(inside);
+                locked_state.member.task_done(done, shared.now())?;
+                shared.flush_and_unlock(locked_state);
             }
-            Next::BeginAgain => {
+            Next::Reload => {
                 let dir = storage.dir().to_owned();
-                let (found, reopened) = past(&dir, storage.reopen().map_err(poisoned)?)?;
+                let (found, reopened) = rebuild_state(&dir, storage.reopen().map_err(poisoned)?)?;
                 storage = reopened;
-                let mut inside = shared.lock()?;
-                inside.member.begin_again(found, shared.now())?;
-                shared.let_go(inside);
+                let mut locked_state = shared.lock()?;
+                locked_state.member.reload(found, shared.now())?;
+                shared.flush_and_unlock(locked_state);
             }
             Next::Stop => return Ok(()),
         }
@@ -58,25 +58,25 @@ fn serve(shared: &Shared, mut storage: Storage, dir: &Directory) -> Result<()> {
 
 /// Blocks until the log writer has something to do.
 fn next(shared: &Shared) -> Result<Next> {
-    let mut inside = shared.lock()?;
+    let mut locked_state = shared.lock()?;
     loop {
-        let Inside { member, closing } = &mut *inside;
-        if member.is_over() {
-            return Ok(if *closing { Next::Stop } else { Next::BeginAgain });
+        let LockedState { member, closing } = &mut *locked_state;
+        if member.needs_reload() {
+            return Ok(if *closing { Next::Stop } else { Next::Reload });
         }
         let task = member.next_task(shared.now())?;
         let closing = *closing;
         if let Some(task) = task {
             // Send the Raft messages first, so that the followers write in parallel with this
             // member.
-            shared.let_go(inside);
+            shared.flush_and_unlock(locked_state);
             return Ok(Next::Write(task));
         }
         if closing {
             return Ok(Next::Stop);
         }
         // After a panic the state may be inconsistent, so it must not be written.
-        inside = shared.work.wait(inside).map_err(|_| Error::Panicked)?;
+        locked_state = shared.work.wait(locked_state).map_err(|_| Error::Panicked)?;
     }
 }
 

@@ -29,8 +29,9 @@ use tokio::sync::watch;
 use types::{ApiMode, ClusterId, TimeStamp, limits::SCHEDULER_LOG_BYTES};
 
 use crate::{
-    Answer, Error, Lesson, LogPosition, Member, Now, Order, Result, ScheduleConfig, Scheduler,
-    group::{Past, Replicated, Restore, Settings},
+    DispatchedStep, Error, LogPosition, Member, Now, RecoveryOutcome, Response, Result,
+    ScheduleConfig, Scheduler,
+    group::{PersistedState, Replicated, Restore, Settings},
     storage::{Recovered, Storage},
 };
 pub use create::{create, create_joining, exists};
@@ -38,7 +39,7 @@ use progress::{Progress, Wait};
 
 /// A callback that sends Raft messages to other members. It is called with the scheduler's mutex
 /// held, so it must not block. It may drop messages.
-pub type Carrier = Arc<dyn Fn(Vec<raft::Message>) + Send + Sync>;
+pub type Transport = Arc<dyn Fn(Vec<raft::Message>) + Send + Sync>;
 
 /// Startup options for a scheduler.
 #[derive(Clone)]
@@ -60,9 +61,9 @@ pub struct Options {
     /// Overrides `schedule` with the persisted settings that were changed at runtime.
     pub restore: Restore,
     /// Whether to run id and TSO recovery against the stores before allocating ids or timestamps.
-    pub learns: bool,
+    pub recover_from_stores: bool,
     /// Sends Raft messages to the other members.
-    pub carrier: Carrier,
+    pub transport: Transport,
 }
 
 impl Options {
@@ -81,8 +82,8 @@ impl Options {
             log_bytes: SCHEDULER_LOG_BYTES,
             schedule: ScheduleConfig::default(),
             restore: |_, _| {},
-            learns: false,
-            carrier: Arc::new(|_| {}),
+            recover_from_stores: false,
+            transport: Arc::new(|_| {}),
         }
     }
 
@@ -91,7 +92,7 @@ impl Options {
             member: Member { id: member_id, ..self.member.clone() },
             schedule: self.schedule.clone(),
             restore: self.restore,
-            learns: self.learns,
+            recover_from_stores: self.recover_from_stores,
             rng: self.rng.clone(),
         }
     }
@@ -107,12 +108,12 @@ impl fmt::Debug for Options {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// Whether this member is the leader and is serving requests.
-    pub serves: bool,
+    pub is_serving: bool,
     /// The id of the current leader, if known.
     pub leader: Option<u64>,
     /// Whether the leader's address is known. A new member learns the leader's id before its
     /// address.
-    pub is_located: bool,
+    pub has_leader_address: bool,
 }
 
 /// A cloneable handle to a running scheduler member. The member shuts down when the last handle is
@@ -141,7 +142,7 @@ impl Directory {
     /// Updates `FORMAT` after a snapshot with `api_mode` has become durable. It only ever changes
     /// from v1 to another mode, because a member that joined after the mode was chosen may still
     /// receive an older snapshot.
-    fn follow(&self, api_mode: ApiMode) -> engine::Result<()> {
+    fn update_api_mode(&self, api_mode: ApiMode) -> engine::Result<()> {
         let mut data_dir = self.data_dir.lock().unwrap_or_else(PoisonError::into_inner);
         match data_dir.identity().api_mode == ApiMode::V1 && api_mode != ApiMode::V1 {
             true => data_dir.set_api_mode(&*self.fs, api_mode),
@@ -153,8 +154,8 @@ impl Directory {
 /// State shared between requests and the log writer.
 struct Shared {
     clock: Arc<dyn Clock>,
-    carrier: Carrier,
-    inside: Mutex<Inside>,
+    transport: Transport,
+    locked_state: Mutex<LockedState>,
     /// Wakes the log writer when there is work to do or the scheduler is shutting down.
     work: Condvar,
     progress: Progress,
@@ -162,7 +163,7 @@ struct Shared {
     api_mode: watch::Sender<ApiMode>,
 }
 
-struct Inside {
+struct LockedState {
     member: Replicated,
     /// Whether shutdown has started. New requests are then rejected.
     closing: bool,
@@ -183,34 +184,39 @@ impl SchedulerHandle {
     ) -> Result<SchedulerHandle> {
         let locked = LockedDir::lock(Arc::clone(&fs), dir)?;
         let (files, mut was_interrupted) = (Arc::clone(&fs), false);
-        let (data_dir, past, storage) = if locked.is_new() && Storage::is_begun(&*fs, dir)? {
+        let (data_dir, persisted, storage) = if locked.is_new()
+            && Storage::is_initialized(&*fs, dir)?
+        {
             // Either creation was interrupted just before writing FORMAT, or FORMAT was deleted.
             // Never reinitialize here, since the files may hold the id and TSO windows of a live
             // cluster.
-            let (past, storage) = recover(fs, dir, options.log_bytes)?;
-            if past.scheduler.api_mode() != options.api_mode && !options.adopts_api_mode {
-                let (cluster, request) = (past.scheduler.api_mode(), options.api_mode);
+            let (persisted, storage) = recover(fs, dir, options.log_bytes)?;
+            if persisted.scheduler.api_mode() != options.api_mode && !options.adopts_api_mode {
+                let (cluster, request) = (persisted.scheduler.api_mode(), options.api_mode);
                 return Err(Error::ApiModeMismatch { cluster, request });
             }
-            if past.group.is_some() {
-                let detail = "contains the state of a scheduler group member but no FORMAT file with its member id: remove that member from the group, delete this directory, and join again";
+            if persisted.group.is_some() {
+                let detail = "contains the state of a scheduler group member but no FORMAT file with its \
+                     member id: remove that member from the group, delete this directory, and \
+                     join again";
                 let (path, detail) = (dir.to_owned(), detail.to_owned());
                 return Err(engine::Error::Mismatch { path, detail }.into());
             }
-            let identity = create::identity(&past.scheduler, options.member.id);
+            let identity = create::identity(&persisted.scheduler, options.member.id);
             let data_dir = locked.create(identity)?;
-            (data_dir, past, storage)
+            (data_dir, persisted, storage)
         } else if locked.is_new() {
-            let cluster_id = draw_cluster_id(&*clock, &mut options.rng);
+            let cluster_id = generate_cluster_id(&*clock, &mut options.rng);
             let scheduler = Scheduler::new(cluster_id, options.api_mode);
             let (member_id, log_bytes) = (options.member.id, options.log_bytes);
-            let (data_dir, storage) = create::begin(fs, locked, &scheduler, member_id, log_bytes)?;
-            (data_dir, Past { scheduler, group: None }, storage)
+            let (data_dir, storage) =
+                create::init_directory(fs, locked, &scheduler, member_id, log_bytes)?;
+            (data_dir, PersistedState { scheduler, group: None }, storage)
         } else {
             let expected = Expected { role: Role::Scheduler, cluster_id: None, api_mode: None };
             let mut data_dir = locked.open(&expected)?;
-            let (past, storage) = recover(fs, data_dir.path(), options.log_bytes)?;
-            let (identity, state) = (*data_dir.identity(), &past.scheduler);
+            let (persisted, storage) = recover(fs, data_dir.path(), options.log_bytes)?;
+            let (identity, state) = (*data_dir.identity(), &persisted.scheduler);
             // The process may have stopped after the first store chose the API mode but before
             // FORMAT was updated.
             was_interrupted = identity.api_mode == ApiMode::V1 && state.api_mode() != ApiMode::V1;
@@ -219,7 +225,8 @@ impl SchedulerHandle {
                 || state.is_api_mode_open();
             if state.cluster_id() != identity.cluster_id || !modes_fit {
                 let detail = format!(
-                    "SNAPSHOT (cluster {}, API mode {}) does not match FORMAT (cluster {}, API mode {})",
+                    "SNAPSHOT (cluster {}, API mode {}) does not match FORMAT (cluster {}, API \
+                     mode {})",
                     state.cluster_id(),
                     state.api_mode(),
                     identity.cluster_id,
@@ -232,16 +239,16 @@ impl SchedulerHandle {
             }
             let api_mode = (!options.adopts_api_mode).then_some(options.api_mode);
             data_dir.check(&Expected { api_mode, ..expected })?;
-            (data_dir, past, storage)
+            (data_dir, persisted, storage)
         };
         let member_id = match data_dir.identity().owner {
             Owner::Scheduler { id } => id,
             Owner::Store { .. } => options.member.id,
         };
-        let shared = Arc::new(Shared::new(clock, past, &options, member_id)?);
+        let shared = Arc::new(Shared::new(clock, persisted, &options, member_id)?);
         if was_interrupted {
             shared.input(|member, _| {
-                member.shorten_log();
+                member.request_compaction();
                 Ok(())
             });
         }
@@ -290,8 +297,8 @@ impl SchedulerHandle {
     ///
     /// # Errors
     /// Returns `NotLeader` if it is not, and `Panicked` if an earlier request panicked.
-    pub fn check_leads(&self) -> Result<()> {
-        self.look(|member| if member.serves() { Ok(()) } else { Err(member.not_leader()) })?
+    pub fn check_leader(&self) -> Result<()> {
+        self.inspect(|member| if member.is_serving() { Ok(()) } else { Err(member.not_leader()) })?
     }
 
     /// Returns a future that resolves to `NotLeader` once this member is not the serving leader.
@@ -299,7 +306,7 @@ impl SchedulerHandle {
     pub fn deposed(&self) -> impl Future<Output = Error> + Send + use<> {
         let mut leadership = self.leadership();
         async move {
-            let follows = leadership.wait_for(|leadership| !leadership.serves).await;
+            let follows = leadership.wait_for(|leadership| !leadership.is_serving).await;
             Error::NotLeader { leader: follows.ok().and_then(|leadership| leadership.leader) }
         }
     }
@@ -308,8 +315,8 @@ impl SchedulerHandle {
     ///
     /// # Errors
     /// Returns `Panicked` if an earlier request panicked.
-    pub fn look<T>(&self, look: impl FnOnce(&Replicated) -> T) -> Result<T> {
-        Ok(look(&self.inner.shared.lock()?.member))
+    pub fn inspect<T>(&self, inspect: impl FnOnce(&Replicated) -> T) -> Result<T> {
+        Ok(inspect(&self.inner.shared.lock()?.member))
     }
 
     /// Handles a Raft message from another member.
@@ -324,21 +331,21 @@ impl SchedulerHandle {
     /// Returns the same errors as [`Replicated::transfer_leader`], and `ShutDown` if the scheduler
     /// has stopped.
     pub fn transfer_leader(&self, to: Option<u64>) -> Result<()> {
-        let mut begun = Err(Error::ShutDown);
+        let mut result = Err(Error::ShutDown);
         self.inner.shared.input(|member, now| {
-            begun = member.transfer_leader(now, to);
+            result = member.transfer_leader(now, to);
             Ok(())
         });
-        begun
+        result
     }
 
     /// Records a new address reported by a member. Does nothing unless this member is the leader
     /// and the other one is in the group.
-    pub fn hear_of_address(&self, member_id: u64, address: &str) {
+    pub fn update_member_address(&self, member_id: u64, address: &str) {
         self.inner.shared.input(|member, _| {
             let known = member.state().members().get(&member_id).cloned();
             if let Some(known) = known.filter(|known| known.address != address)
-                && member.serves()
+                && member.is_serving()
             {
                 let _ = member.put_member(Member { address: address.to_owned(), ..known })?;
             }
@@ -352,8 +359,8 @@ impl SchedulerHandle {
     }
 
     /// Reports whether a snapshot was delivered to the given member.
-    pub fn state_sent(&self, member_id: u64, has_arrived: bool) {
-        self.inner.shared.input(|member, now| member.state_sent(member_id, has_arrived, now));
+    pub fn report_snapshot(&self, member_id: u64, has_arrived: bool) {
+        self.inner.shared.input(|member, now| member.report_snapshot(member_id, has_arrived, now));
     }
 
     /// Runs a request against the [`Scheduler`] and returns its response once it is safe to send.
@@ -368,7 +375,7 @@ impl SchedulerHandle {
     /// disk. Returns `Poisoned`, `Panicked` or `ShutDown` once the scheduler has stopped.
     pub async fn run<T>(
         &self,
-        call: impl FnOnce(&mut Scheduler, Now) -> Result<Answer<T>>,
+        call: impl FnOnce(&mut Scheduler, Now) -> Result<Response<T>>,
     ) -> Result<T> {
         self.submit(call).await
     }
@@ -381,13 +388,13 @@ impl SchedulerHandle {
     /// The future returns the same errors as `run`.
     pub fn submit<T, F>(&self, call: F) -> impl Future<Output = Result<T>> + use<T, F>
     where
-        F: FnOnce(&mut Scheduler, Now) -> Result<Answer<T>>,
+        F: FnOnce(&mut Scheduler, Now) -> Result<Response<T>>,
     {
-        let stepped = self.inner.shared.answer(|member, now| member.ask(now, call));
+        let stepped = self.inner.shared.execute(|member, now| member.handle_request(now, call));
         async move {
-            let (answer, wait) = stepped?;
-            wait.over().await?;
-            answer
+            let (response, wait) = stepped?;
+            wait.wait().await?;
+            response
         }
     }
 
@@ -397,11 +404,12 @@ impl SchedulerHandle {
     /// Returns the same errors as `run`.
     pub fn run_blocking<T>(
         &self,
-        call: impl FnOnce(&mut Scheduler, Now) -> Result<Answer<T>>,
+        call: impl FnOnce(&mut Scheduler, Now) -> Result<Response<T>>,
     ) -> Result<T> {
-        let (answer, wait) = self.inner.shared.answer(|member, now| member.ask(now, call))?;
-        wait.over_blocking()?;
-        answer
+        let (response, wait) =
+            self.inner.shared.execute(|member, now| member.handle_request(now, call))?;
+        wait.wait_blocking()?;
+        response
     }
 
     /// Runs a membership change against [`Replicated`] and waits until it is committed.
@@ -410,15 +418,15 @@ impl SchedulerHandle {
     /// Returns the same errors as `run`.
     pub async fn change<T>(
         &self,
-        call: impl FnOnce(&mut Replicated, Now) -> Result<Answer<T>>,
+        call: impl FnOnce(&mut Replicated, Now) -> Result<Response<T>>,
     ) -> Result<T> {
-        let changed = self.inner.shared.answer(|member, now| {
-            let Answer { value, after } = call(member, now)?;
+        let changed = self.inner.shared.execute(|member, now| {
+            let Response { value, after } = call(member, now)?;
             Ok((Ok(value), after))
         });
-        let (answer, wait) = changed?;
-        wait.over().await?;
-        answer
+        let (response, wait) = changed?;
+        wait.wait().await?;
+        response
     }
 
     /// Like [`run`](SchedulerHandle::run), for calls that allocate ids or timestamps. During id and
@@ -426,16 +434,16 @@ impl SchedulerHandle {
     ///
     /// # Errors
     /// Returns the same errors as `run`, except `Recovering`.
-    pub async fn run_learned<T>(
+    pub async fn run_after_recovery<T>(
         &self,
-        mut call: impl FnMut(&mut Scheduler, Now) -> Result<Answer<T>>,
+        mut call: impl FnMut(&mut Scheduler, Now) -> Result<Response<T>>,
     ) -> Result<T> {
         loop {
             match self.run(&mut call).await {
-                Err(Error::Learning { again }) => {
-                    self.inner.shared.wait_for(again)?.over().await?;
+                Err(Error::Recovering { retry_after: again }) => {
+                    self.inner.shared.wait_for(again)?.wait().await?;
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }
@@ -445,7 +453,7 @@ impl SchedulerHandle {
     /// # Errors
     /// Returns the same errors as `run_after_recovery` and [`Scheduler::tso`].
     pub async fn tso(&self, count: u32) -> Result<TimeStamp> {
-        self.run_learned(|scheduler, now| scheduler.tso(now, count)).await
+        self.run_after_recovery(|scheduler, now| scheduler.tso(now, count)).await
     }
 
     /// Takes the operator steps to push to region leaders, waiting until they are safe to send (see
@@ -453,8 +461,8 @@ impl SchedulerHandle {
     ///
     /// # Errors
     /// Returns the same errors as `run`.
-    pub async fn take_orders(&self) -> Result<Vec<Order>> {
-        self.run(|scheduler, _| Ok(scheduler.take_orders())).await
+    pub async fn take_dispatched_steps(&self) -> Result<Vec<DispatchedStep>> {
+        self.run(|scheduler, _| Ok(scheduler.take_dispatched_steps())).await
     }
 
     /// Runs periodic work without waiting for I/O (see [`Replicated::tick`]). The caller must call
@@ -462,13 +470,13 @@ impl SchedulerHandle {
     /// is no scheduling, and some TSO requests have to wait for an fsync.
     ///
     /// Returns any new outcome of id and TSO recovery, for the caller to log.
-    pub fn tick(&self) -> Option<Lesson> {
-        let mut lesson = None;
+    pub fn tick(&self) -> Option<RecoveryOutcome> {
+        let mut outcome = None;
         self.inner.shared.input(|member, now| {
-            lesson = member.take_lesson();
+            outcome = member.take_recovery_outcome();
             member.tick(now)
         });
-        lesson
+        outcome
     }
 
     /// Returns a future that resolves once the scheduler has stopped, to either the fatal error or
@@ -495,7 +503,7 @@ impl SchedulerHandle {
 impl Inner {
     fn close(&self) {
         let shared = &self.shared;
-        shared.inside.lock().unwrap_or_else(PoisonError::into_inner).closing = true;
+        shared.locked_state.lock().unwrap_or_else(PoisonError::into_inner).closing = true;
         shared.work.notify_all();
         let mut log_writer = self.log_writer.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(thread) = log_writer.take()
@@ -514,20 +522,25 @@ impl Drop for Inner {
 }
 
 impl Shared {
-    fn new(clock: Arc<dyn Clock>, past: Past, options: &Options, member_id: u64) -> Result<Shared> {
+    fn new(
+        clock: Arc<dyn Clock>,
+        persisted: PersistedState,
+        options: &Options,
+        member_id: u64,
+    ) -> Result<Shared> {
         let now = Now { monotonic: clock.monotonic(), wall_ms: clock.wall_ms() };
-        let member = Replicated::new(past, options.settings(member_id), now)?;
+        let member = Replicated::new(persisted, options.settings(member_id), now)?;
         let (position, api_mode) = (member.committed(), member.state().api_mode());
         let shared = Shared {
             clock,
-            carrier: Arc::clone(&options.carrier),
-            inside: Mutex::new(Inside { member, closing: false }),
+            transport: Arc::clone(&options.transport),
+            locked_state: Mutex::new(LockedState { member, closing: false }),
             work: Condvar::new(),
             progress: Progress::new(position),
             leadership: watch::Sender::default(),
             api_mode: watch::Sender::new(api_mode),
         };
-        shared.let_go(shared.lock()?);
+        shared.flush_and_unlock(shared.lock()?);
         Ok(shared)
     }
 
@@ -536,18 +549,18 @@ impl Shared {
     }
 
     /// Makes a call. Returns its result and the commit to wait for before the result is sent.
-    fn answer<T>(
+    fn execute<T>(
         &self,
         call: impl FnOnce(&mut Replicated, Now) -> Result<(Result<T>, LogPosition)>,
     ) -> Result<(Result<T>, Wait)> {
-        let (mut call, mut answer) = (Some(call), None);
+        let (mut call, mut response) = (Some(call), None);
         let wait = self.step(&mut |member, now| {
             let call = call.take().expect("the closure should be called only once");
             let (found, after) = call(member, now)?;
-            answer = Some(found);
+            response = Some(found);
             Ok(after)
         })?;
-        Ok((answer.expect("a successful call should have stored its result"), wait))
+        Ok((response.expect("a successful call should have stored its result"), wait))
     }
 
     /// The non-generic part of `execute`, so that it is compiled once instead of once per request
@@ -556,34 +569,34 @@ impl Shared {
         &self,
         call: &mut dyn FnMut(&mut Replicated, Now) -> Result<LogPosition>,
     ) -> Result<Wait> {
-        let mut inside = self.lock()?;
+        let mut locked_state = self.lock()?;
         self.progress.check()?;
-        if inside.closing {
+        if locked_state.closing {
             return Err(Error::ShutDown);
         }
-        let called = call(&mut inside.member, self.now()).and_then(|after| {
+        let called = call(&mut locked_state.member, self.now()).and_then(|after| {
             // Read the clock again for the lease check, since the process may have been paused
             // during the call.
-            match inside.member.may_answer(after, self.clock.monotonic()) {
+            match locked_state.member.may_respond(after, self.clock.monotonic()) {
                 true => Ok(self.progress.wait_for(after)),
-                false => Err(inside.member.not_leader()),
+                false => Err(locked_state.member.not_leader()),
             }
         });
         // Flush even on error, because a rejected membership change may have queued preparatory
         // work.
-        self.let_go(inside);
+        self.flush_and_unlock(locked_state);
         called
     }
 
     /// Feeds the core an input that has no response. Any error stops the scheduler. Does nothing if
     /// it has already stopped.
     fn input(&self, input: impl FnOnce(&mut Replicated, Now) -> Result<()>) {
-        let Ok(mut inside) = self.lock() else { return };
-        if self.progress.check().is_err() || inside.closing {
+        let Ok(mut locked_state) = self.lock() else { return };
+        if self.progress.check().is_err() || locked_state.closing {
             return;
         }
-        match input(&mut inside.member, self.now()) {
-            Ok(()) => self.let_go(inside),
+        match input(&mut locked_state.member, self.now()) {
+            Ok(()) => self.flush_and_unlock(locked_state),
             Err(error) => self.progress.stop(&error),
         }
     }
@@ -591,49 +604,50 @@ impl Shared {
     /// Returns a `Wait` for the log to be committed up to `position`, or `NotLeader` if this member
     /// is not serving.
     fn wait_for(&self, position: LogPosition) -> Result<Wait> {
-        let inside = self.lock()?;
-        match inside.member.serves() {
+        let locked_state = self.lock()?;
+        match locked_state.member.is_serving() {
             true => Ok(self.progress.wait_for(position)),
-            false => Err(inside.member.not_leader()),
+            false => Err(locked_state.member.not_leader()),
         }
     }
 
     /// Processes the core's output after an input, releases the mutex, and wakes the requests whose
     /// records have committed.
-    fn let_go(&self, mut inside: MutexGuard<'_, Inside>) {
-        let member = &mut inside.member;
+    fn flush_and_unlock(&self, mut locked_state: MutexGuard<'_, LockedState>) {
+        let member = &mut locked_state.member;
         let messages = member.take_messages();
         if !messages.is_empty() {
-            (self.carrier)(messages);
+            (self.transport)(messages);
         }
-        if member.is_over() {
+        if member.needs_reload() {
             // The waiting requests may or may not commit, so fail them all. Do so under the mutex,
             // before any request can start waiting on the reloaded state.
             self.progress.fail(&member.not_leader());
         }
-        let (serves, leader, members) =
-            (member.serves(), member.leader(), member.state().members());
+        let (is_serving, leader, members) =
+            (member.is_serving(), member.leader(), member.state().members());
         // A member that has always been standalone has no member list.
-        let is_located = match members.is_empty() {
-            true => serves,
+        let has_leader_address = match members.is_empty() {
+            true => is_serving,
             false => leader.is_some_and(|leader| members.contains_key(&leader)),
         };
-        let leadership = Leadership { serves, leader, is_located };
-        self.leadership.send_if_modified(|said| std::mem::replace(said, leadership) != leadership);
+        let leadership = Leadership { is_serving, leader, has_leader_address };
+        self.leadership
+            .send_if_modified(|published| std::mem::replace(published, leadership) != leadership);
         let api_mode = member.state().api_mode();
         self.api_mode.send_if_modified(|known| std::mem::replace(known, api_mode) != api_mode);
-        if member.has_task() || member.is_over() {
+        if member.has_task() || member.needs_reload() {
             self.work.notify_one();
         }
         let committed = member.committed();
-        drop(inside);
+        drop(locked_state);
         self.progress.advance(committed);
     }
 
     /// Locks the core. Once a call has panicked while holding the mutex, the state may be
     /// inconsistent, so this stops the scheduler and always fails.
-    fn lock(&self) -> Result<MutexGuard<'_, Inside>> {
-        self.inside.lock().map_err(|_| {
+    fn lock(&self) -> Result<MutexGuard<'_, LockedState>> {
+        self.locked_state.lock().map_err(|_| {
             self.progress.stop(&Error::Panicked);
             Error::Panicked
         })
@@ -653,22 +667,21 @@ impl fmt::Debug for Inner {
 }
 
 /// Opens the log in `dir` and recovers the persisted state.
-fn recover(fs: Arc<dyn Fs>, dir: &Path, log_bytes: u64) -> Result<(Past, Storage)> {
-    past(dir, Storage::open(fs, dir, log_bytes)?)
+fn recover(fs: Arc<dyn Fs>, dir: &Path, log_bytes: u64) -> Result<(PersistedState, Storage)> {
+    rebuild_state(dir, Storage::open(fs, dir, log_bytes)?)
 }
 
 /// Rebuilds the scheduler state from the records recovered from `dir`.
-fn past(dir: &Path, found: Recovered) -> Result<(Past, Storage)> {
-    let corrupt =
-        |detail: String| engine::Error::Corrupt { path: dir.to_owned(), detail };
+fn rebuild_state(dir: &Path, found: Recovered) -> Result<(PersistedState, Storage)> {
+    let corrupt = |detail: String| engine::Error::Corrupt { path: dir.to_owned(), detail };
     let Recovered { storage, records, position, group, .. } = found;
     let scheduler = Scheduler::recover(records, position).map_err(corrupt)?;
-    Ok((Past { scheduler, group }, storage))
+    Ok((PersistedState { scheduler, group }, storage))
 }
 
 /// Generates a cluster id as PD does, from the Unix time in seconds and 32 random bits. It is
 /// unique without coordination and never 0.
-fn draw_cluster_id(clock: &dyn Clock, rng: &mut Rng) -> ClusterId {
+fn generate_cluster_id(clock: &dyn Clock, rng: &mut Rng) -> ClusterId {
     let seconds = clock.wall().as_secs() & u64::from(u32::MAX);
     ClusterId((seconds << 32 | rng.range(0..=u64::from(u32::MAX))).max(1))
 }

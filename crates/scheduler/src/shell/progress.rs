@@ -31,9 +31,9 @@ pub(super) struct Progress {
 #[derive(Debug)]
 pub(super) enum Wait {
     /// The position is already durable.
-    Over,
+    Ready,
     /// The receiver resolves when the position is durable or the wait fails.
-    For(oneshot::Receiver<Result<()>>),
+    Pending(oneshot::Receiver<Result<()>>),
 }
 
 impl Progress {
@@ -48,20 +48,20 @@ impl Progress {
     /// Returns a `Wait` that completes once the log is durable up to `position`.
     pub(super) fn wait_for(&self, position: LogPosition) -> Wait {
         if self.is_durable(position) {
-            return Wait::Over;
+            return Wait::Ready;
         }
         let (sender, receiver) = oneshot::channel();
         let mut waiting = self.waiting();
         // Check again under the lock that `advance` and `stop` take, to avoid a lost wakeup.
         if self.is_durable(position) {
-            return Wait::Over;
+            return Wait::Ready;
         }
         match self.check() {
             Ok(()) => waiting.entry(position).or_default().push(sender),
             // The receiver is still held here, so the send cannot fail.
             Err(error) => drop(sender.send(Err(error))),
         }
-        Wait::For(receiver)
+        Wait::Pending(receiver)
     }
 
     /// Marks the log as durable up to `position` and wakes the requests that were waiting for it.
@@ -129,17 +129,17 @@ impl Progress {
 }
 
 impl Wait {
-    pub(super) async fn over(self) -> Result<()> {
+    pub(super) async fn wait(self) -> Result<()> {
         match self {
-            Wait::Over => Ok(()),
-            Wait::For(receiver) => receiver.await.unwrap_or(Err(Error::ShutDown)),
+            Wait::Ready => Ok(()),
+            Wait::Pending(receiver) => receiver.await.unwrap_or(Err(Error::ShutDown)),
         }
     }
 
-    pub(super) fn over_blocking(self) -> Result<()> {
+    pub(super) fn wait_blocking(self) -> Result<()> {
         match self {
-            Wait::Over => Ok(()),
-            Wait::For(receiver) => receiver.blocking_recv().unwrap_or(Err(Error::ShutDown)),
+            Wait::Ready => Ok(()),
+            Wait::Pending(receiver) => receiver.blocking_recv().unwrap_or(Err(Error::ShutDown)),
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Encodes and decodes `SNAPSHOT` and `LOG-n`, in the standalone and group formats described in
-//! docs/formats.md.
+//! docs/internals/formats.md.
 
 use std::path::Path;
 
@@ -16,9 +16,9 @@ use crate::{LogPosition, Record};
 /// The format of a member's files. The discriminant is the version byte of every checksummed frame
 /// in them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum FileFormat {
     /// A log of record batches, all of which are committed.
-    Alone = 1,
+    Standalone = 1,
     /// A Raft log, which may contain uncommitted entries.
     Group = 2,
 }
@@ -31,7 +31,7 @@ mod kind {
     pub(super) const WRITE: u8 = 4;
 }
 
-impl Form {
+impl FileFormat {
     fn record(self, payload: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(codec::RECORD_HEADER + payload.len());
         codec::put_record(&mut out, self as u8, payload);
@@ -41,8 +41,8 @@ impl Form {
     /// Returns the payload type that is appended to a log in this format.
     fn appended(self) -> u8 {
         match self {
-            Form::Alone => kind::BATCH,
-            Form::Group => kind::WRITE,
+            FileFormat::Standalone => kind::BATCH,
+            FileFormat::Group => kind::WRITE,
         }
     }
 }
@@ -58,19 +58,19 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) fn form(&self) -> Form {
-        if self.meta.is_some() { Form::Group } else { Form::Alone }
+    pub(super) fn form(&self) -> FileFormat {
+        if self.meta.is_some() { FileFormat::Group } else { FileFormat::Standalone }
     }
 }
 
-pub(super) fn encode_log_header(form: Form, sequence: u64, position: LogPosition) -> Vec<u8> {
+pub(super) fn encode_log_header(form: FileFormat, sequence: u64, position: LogPosition) -> Vec<u8> {
     form.record(&Writer::new().u8(kind::LOG_HEADER).u64(sequence).u64(position.0).finish())
 }
 
 pub(super) fn encode_batch(batch: Batch) -> Vec<u8> {
     let mut payload = Writer::new().u8(kind::BATCH).u64(batch.before.0).finish();
     payload.extend_from_slice(&batch.into_data());
-    Form::Alone.record(&payload)
+    FileFormat::Standalone.record(&payload)
 }
 
 /// Encodes a group member's write. `before` is the number of writes that precede it in the log.
@@ -87,7 +87,7 @@ pub(super) fn encode_write(before: u64, write: &Write) -> Vec<u8> {
         };
         payload.u64(entry.term).u8(kind).bytes(&entry.data);
     }
-    Form::Group.record(&payload.finish())
+    FileFormat::Group.record(&payload.finish())
 }
 
 pub(super) fn encode_snapshot(
@@ -102,7 +102,8 @@ pub(super) fn encode_snapshot(
         meta.encode_into(&mut payload);
     }
     put_state(&mut payload, records, position);
-    if meta.is_some() { Form::Group } else { Form::Alone }.record(&payload.finish())
+    if meta.is_some() { FileFormat::Group } else { FileFormat::Standalone }
+        .record(&payload.finish())
 }
 
 /// Encodes a snapshot for sending to another member.
@@ -125,7 +126,7 @@ pub(crate) fn decode_state(bytes: &[u8]) -> Result<(Vec<Record>, LogPosition), D
 }
 
 /// Decodes the records in a Raft entry or batch.
-pub(crate) fn decode_facts(data: &[u8]) -> Result<Vec<Record>, DecodeError> {
+pub(crate) fn decode_records(data: &[u8]) -> Result<Vec<Record>, DecodeError> {
     let mut data = Reader::new(data);
     let count = data.u32()?;
     let records = (0..count).map(|_| get_record(&mut data)).collect::<Result<_, _>>()?;
@@ -136,8 +137,8 @@ pub(crate) fn decode_facts(data: &[u8]) -> Result<Vec<Record>, DecodeError> {
 pub(super) fn decode_snapshot(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
     let (version, payload, read) = codec::get_record(bytes)?;
     let form = match version {
-        1 => Form::Alone,
-        2 => Form::Group,
+        1 => FileFormat::Standalone,
+        2 => FileFormat::Group,
         found => return Err(DecodeError::Newer { found: found.into(), known: 2 }),
     };
     if read < bytes.len() {
@@ -149,8 +150,8 @@ pub(super) fn decode_snapshot(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
     }
     let sequence = payload.u64()?;
     let meta = match form {
-        Form::Alone => None,
-        Form::Group => Some(SnapshotMeta::decode(&mut payload)?),
+        FileFormat::Standalone => None,
+        FileFormat::Group => Some(SnapshotMeta::decode(&mut payload)?),
     };
     let (records, position) = get_state(&mut payload)?;
     payload.finish()?;
@@ -221,17 +222,18 @@ pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Resu
         let offset = replayed.len as usize;
         let rest = &bytes[offset..];
         let before = match form {
-            Form::Alone => replayed.position.0,
-            Form::Group => replayed.writes,
+            FileFormat::Standalone => replayed.position.0,
+            FileFormat::Group => replayed.writes,
         };
         if let Err(error) = codec::get_record(rest) {
             let Some(distance) = find_later(rest, form, before) else { break };
             let next = offset + distance;
-            let detail =
-                format!("{error}; intact data follows at offset {next}, so this is not a torn write");
+            let detail = format!(
+                "{error}; intact data follows at offset {next}, so this is not a torn write"
+            );
             return Err(corrupt(path, offset, &detail));
         }
-        let read = replayed.take(rest, before, snapshot);
+        let read = replayed.replay_next(rest, before, snapshot);
         let read = read.map_err(|error| unreadable(path, offset, &error))?;
         (replayed.last, replayed.len) = (replayed.len, replayed.len + read as u64);
     }
@@ -240,7 +242,7 @@ pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Resu
 
 impl Replayed {
     /// Replays the batch or write at the start of `bytes` and returns its size in bytes.
-    fn take(
+    fn replay_next(
         &mut self,
         bytes: &[u8],
         before: u64,
@@ -256,23 +258,25 @@ impl Replayed {
             return Err(DecodeError::Invalid("payload type"));
         }
         if payload.u64()? != before {
-            return Err(DecodeError::Invalid("batch position (not contiguous with the previous batch)"));
+            return Err(DecodeError::Invalid(
+                "batch position (not contiguous with the previous batch)",
+            ));
         }
         match &snapshot.meta {
             None => {
-                let facts = decode_facts(payload.take(payload.remaining())?)?;
-                self.position.0 += facts.len() as u64;
-                snapshot.records.extend(facts);
+                let records = decode_records(payload.take(payload.remaining())?)?;
+                self.position.0 += records.len() as u64;
+                snapshot.records.extend(records);
             }
             Some(meta) => {
-                self.take_write(&mut payload, meta.index)?;
+                self.replay_write(&mut payload, meta.index)?;
                 payload.finish()?;
             }
         }
         Ok(read)
     }
 
-    fn take_write(&mut self, payload: &mut Reader<'_>, base: u64) -> Result<(), DecodeError> {
+    fn replay_write(&mut self, payload: &mut Reader<'_>, base: u64) -> Result<(), DecodeError> {
         let (term, vote, commit) = (payload.u64()?, payload.u64()?, payload.u64()?);
         self.hard_state = HardState { term, vote, commit };
         self.writes += 1;
@@ -280,7 +284,9 @@ impl Replayed {
         if 0 < count {
             let next = self.entries.last().map_or(base, |last| last.index) + 1;
             if first <= base || next < first || NUMBER_MAX < first {
-                return Err(DecodeError::Invalid("entry index (not contiguous with the previous entry)"));
+                return Err(DecodeError::Invalid(
+                    "entry index (not contiguous with the previous entry)",
+                ));
             }
             self.entries.truncate((first - base - 1) as usize);
         }
@@ -299,7 +305,7 @@ impl Replayed {
 
 /// Searches for an intact batch or write that was appended after the corrupt one, and returns its
 /// offset in `bytes`.
-fn find_later(bytes: &[u8], form: Form, before: u64) -> Option<usize> {
+fn find_later(bytes: &[u8], form: FileFormat, before: u64) -> Option<usize> {
     (1..bytes.len()).find(|&distance| {
         // Run the cheap checks first, so that the checksum is computed for very few offsets.
         let candidate = &bytes[distance..];

@@ -63,7 +63,7 @@ fn message<T: std::fmt::Debug>(result: Result<T>) -> String {
 }
 
 #[test]
-fn files_have_their_golden_bytes() {
+fn files_match_golden_encoding() {
     let (_, fs) = disk();
     let mut storage = create(&fs);
     append(&mut storage, [2, 3]).unwrap();
@@ -83,11 +83,12 @@ fn files_have_their_golden_bytes() {
 }
 
 #[test]
-fn what_was_appended_is_there_after_a_crash() {
+fn appended_batches_survive_crash() {
     let (sim, _, _) = three_batches();
     for seed in 0..100 {
         let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut Rng::new(seed)));
-        let Recovered { records: found, position, cut, mut storage, group } = open(&fs).unwrap();
+        let Recovered { records: found, position, truncated_bytes: cut, mut storage, group } =
+            open(&fs).unwrap();
         assert_eq!(group, None);
         assert_eq!(found, [vec![CREATED], records(2..=5)].concat());
         assert_eq!((position, cut), (LogPosition(5), 0));
@@ -97,28 +98,31 @@ fn what_was_appended_is_there_after_a_crash() {
 }
 
 #[test]
-fn a_torn_batch_at_the_end_is_cut_off_wherever_it_is_torn() {
+fn torn_last_batch_is_truncated_at_any_offset() {
     let (sim, _, ends) = three_batches();
-    let whole = sim.read(&log_path()).unwrap().unwrap();
+    let intact = sim.read(&log_path()).unwrap().unwrap();
     for len in ends[2]..ends[3] {
         let sim = sim.crash(&mut Rng::new(0));
         let torn = sim.open(&log_path()).unwrap();
         torn.set_len(len).unwrap();
         // Lost data may also read back as zeros.
-        torn.set_len(if len % 2 == 0 { len } else { whole.len() as u64 }).unwrap();
+        torn.set_len(if len % 2 == 0 { len } else { intact.len() as u64 }).unwrap();
         let file_len = torn.len().unwrap();
         let fs: Arc<dyn Fs> = Arc::new(sim);
         let mut recovered = open(&fs).unwrap();
-        assert_eq!((recovered.position, recovered.cut), (LogPosition(4), file_len - ends[2]));
+        assert_eq!(
+            (recovered.position, recovered.truncated_bytes),
+            (LogPosition(4), file_len - ends[2])
+        );
         append(&mut recovered.storage, [50]).unwrap();
-        let again = open(&fs).unwrap();
-        assert_eq!(again.records, [vec![CREATED], records([2, 3, 4, 50])].concat());
-        assert_eq!(again.cut, 0);
+        let reopened = open(&fs).unwrap();
+        assert_eq!(reopened.records, [vec![CREATED], records([2, 3, 4, 50])].concat());
+        assert_eq!(reopened.truncated_bytes, 0);
     }
 }
 
 #[test]
-fn a_cut_is_durable_before_anything_is_appended() {
+fn truncation_is_durable_before_next_append() {
     // Otherwise, a crash could bring the torn bytes back after newly appended batches.
     let (sim, fs, _) = three_batches();
     fs.open(&log_path())
@@ -126,15 +130,15 @@ fn a_cut_is_durable_before_anything_is_appended() {
         .write_all_at(&[0xee; 3000], sim.read(&log_path()).unwrap().unwrap().len() as u64)
         .unwrap();
     let recovered = open(&fs).unwrap();
-    assert_eq!(recovered.cut, 3000);
+    assert_eq!(recovered.truncated_bytes, 3000);
     for seed in 0..100 {
         let after: Arc<dyn Fs> = Arc::new(sim.crash(&mut Rng::new(seed)));
-        assert_eq!(open(&after).unwrap().cut, 0);
+        assert_eq!(open(&after).unwrap().truncated_bytes, 0);
     }
 }
 
 #[test]
-fn what_a_start_has_read_survives_the_next_crash() {
+fn replayed_data_survives_next_crash() {
     // A process that is killed before its fsync, or whose fsync fails, leaves data in the page
     // cache. The next start serves requests based on that data, so it must make it durable.
     for is_killed in [false, true] {
@@ -159,16 +163,16 @@ fn what_a_start_has_read_survives_the_next_crash() {
 }
 
 #[test]
-fn damage_before_the_last_batch_is_refused_with_file_and_offset() {
+fn corruption_before_last_batch_reports_file_and_offset() {
     let (sim, _, ends) = three_batches();
     for bit in 0..ends[2] as usize * 8 {
         let sim = sim.crash(&mut Rng::new(0));
         sim.flip_bit(&log_path(), bit).unwrap();
         let fs: Arc<dyn Fs> = Arc::new(sim);
-        let refused = message(open(&fs));
+        let error = message(open(&fs));
         let offset = ends.iter().rfind(|&&end| end as usize * 8 <= bit).copied().unwrap_or(0);
         let expected = format!("/s/LOG-1 is damaged: at offset {offset}: ");
-        assert!(refused.starts_with(&expected), "bit {bit}: {refused}");
+        assert!(error.starts_with(&expected), "bit {bit}: {error}");
         assert_eq!(sim_len(&fs), ends[3], "a corrupt log should not be truncated");
     }
 }
@@ -178,20 +182,20 @@ fn sim_len(fs: &Arc<dyn Fs>) -> u64 {
 }
 
 #[test]
-fn damage_to_the_snapshot_is_refused() {
+fn corrupt_snapshot_is_rejected() {
     let (sim, _, _) = three_batches();
     let path = dir().join("SNAPSHOT");
     let len = sim.read(&path).unwrap().unwrap().len();
     for bit in 0..len * 8 {
         let sim = sim.crash(&mut Rng::new(0));
         sim.flip_bit(&path, bit).unwrap();
-        let refused = message(open(&(Arc::new(sim) as Arc<dyn Fs>)));
-        assert!(refused.starts_with("/s/SNAPSHOT is damaged: at offset 0: "), "{refused}");
+        let error = message(open(&(Arc::new(sim) as Arc<dyn Fs>)));
+        assert!(error.starts_with("/s/SNAPSHOT is damaged: at offset 0: "), "{error}");
     }
 }
 
 #[test]
-fn a_missing_file_is_damage_and_not_a_new_member() {
+fn missing_file_is_reported_as_corruption() {
     for name in ["SNAPSHOT", "LOG-1"] {
         let (_, fs, _) = three_batches();
         fs.remove(&dir().join(name)).unwrap();
@@ -200,21 +204,21 @@ fn a_missing_file_is_damage_and_not_a_new_member() {
 }
 
 #[test]
-fn a_log_of_another_snapshot_is_refused() {
+fn log_of_another_snapshot_is_rejected() {
     let (_, fs, _) = three_batches();
     let mut storage = open(&fs).unwrap().storage;
     let old_log = fs.read(&log_path()).unwrap().unwrap();
     storage.put_snapshot(&[CREATED], LogPosition(5)).unwrap();
     fs.replace(&dir().join("LOG-2"), &old_log).unwrap();
-    let refused = message(open(&fs));
+    let error = message(open(&fs));
     assert!(
-        refused.contains("/s/LOG-2") && refused.contains("the log header does not match SNAPSHOT"),
-        "{refused}"
+        error.contains("/s/LOG-2") && error.contains("the log header does not match SNAPSHOT"),
+        "{error}"
     );
 }
 
 #[test]
-fn a_snapshot_replaces_the_log_and_stands_for_what_was_not_appended() {
+fn snapshot_replaces_log_and_covers_unappended_records() {
     let (_, fs, _) = three_batches();
     let mut storage = open(&fs).unwrap().storage;
     storage.put_snapshot(&[vec![CREATED], records([9])].concat(), LogPosition(9)).unwrap();
@@ -227,7 +231,7 @@ fn a_snapshot_replaces_the_log_and_stands_for_what_was_not_appended() {
 }
 
 #[test]
-fn a_snapshot_is_wanted_when_the_log_is_longer_than_it_and_than_the_bound() {
+fn snapshot_is_needed_once_log_exceeds_limit_and_snapshot_size() {
     let (_, fs) = disk();
     let mut storage =
         Storage::create(Arc::clone(&fs), dir(), &[CREATED], LogPosition(1), 1000).unwrap();
@@ -247,7 +251,7 @@ fn a_snapshot_is_wanted_when_the_log_is_longer_than_it_and_than_the_bound() {
 }
 
 #[test]
-fn the_switch_to_a_new_log_is_one_step_at_every_operation() {
+fn log_rotation_is_atomic_at_every_crash_point() {
     let mut rng = Rng::new(9);
     let mut seen = [0, 0];
     for operations in 0.. {
@@ -257,7 +261,7 @@ fn the_switch_to_a_new_log_is_one_step_at_every_operation() {
         let done =
             storage.put_snapshot(&[vec![CREATED], records([6])].concat(), LogPosition(6)).is_ok();
         // Removing the old log file is the last step, and may fail harmlessly.
-        let whole = sim.operations();
+        let intact = sim.operations();
         for _ in 0..30 {
             let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut rng));
             let mut recovered = open(&fs).unwrap();
@@ -266,11 +270,11 @@ fn the_switch_to_a_new_log_is_one_step_at_every_operation() {
             assert!(is_new || !done, "an acknowledged snapshot was lost");
             seen[usize::from(is_new)] += 1;
             append(&mut recovered.storage, [100]).unwrap();
-            let again = open(&fs).unwrap();
-            assert_eq!(again.records.last(), Some(&Record::IdWindow { end: 100 }));
+            let reopened = open(&fs).unwrap();
+            assert_eq!(reopened.records.last(), Some(&Record::IdWindow { end: 100 }));
             assert_eq!(fs.list(dir()).unwrap().len(), 2, "leftover files should be removed");
         }
-        if done && sim.operations() == whole && operations > 20 {
+        if done && sim.operations() == intact && operations > 20 {
             break;
         }
     }
@@ -278,7 +282,7 @@ fn the_switch_to_a_new_log_is_one_step_at_every_operation() {
 }
 
 #[test]
-fn every_failure_poisons() {
+fn any_write_error_poisons_storage() {
     for failing in 0..4 {
         let (sim, fs, _) = three_batches();
         let mut storage = open(&fs).unwrap().storage;
@@ -298,12 +302,16 @@ fn every_failure_poisons() {
     assert!(failed.to_string().contains("write failed for /s/LOG-1"), "{failed}");
     drop(storage);
     sim.set_capacity(None);
-    assert_eq!(open(&fs).unwrap().position, LogPosition(5), "a partial batch should be discarded as a torn write");
+    assert_eq!(
+        open(&fs).unwrap().position,
+        LogPosition(5),
+        "a partial batch should be discarded as a torn write"
+    );
     assert_eq!(sim_len(&fs), ends[3]);
 }
 
 #[test]
-fn records_that_look_like_batches_do_no_harm() {
+fn record_containing_encoded_batch_does_not_break_recovery() {
     // A service id is arbitrary bytes and may look like an encoded batch. Inside a torn batch, it
     // could be mistaken for later intact data. At worst the scheduler would fail to start, and an
     // embedded batch with an earlier or equal position must not even cause that.
@@ -342,7 +350,7 @@ mod group {
     }
 
     /// Creates a standalone member and converts it to the group format with a snapshot at index 5.
-    fn begun() -> (SimFs, Arc<dyn Fs>, Storage) {
+    fn converted_member() -> (SimFs, Arc<dyn Fs>, Storage) {
         let (sim, fs, _) = three_batches();
         let mut storage = open(&fs).unwrap().storage;
         let conf = ConfState { learners: vec![8], ..ConfState::of_voters([1]) };
@@ -352,13 +360,13 @@ mod group {
         (sim, fs, storage)
     }
 
-    fn found(fs: &Arc<dyn Fs>) -> GroupLog {
+    fn group_log(fs: &Arc<dyn Fs>) -> GroupLog {
         open(fs).unwrap().group.unwrap()
     }
 
     #[test]
-    fn files_have_their_golden_bytes() {
-        let (_, fs, mut storage) = begun();
+    fn group_files_match_golden_encoding() {
+        let (_, fs, mut storage) = converted_member();
         storage.write(&write(3, vec![entry(6, 3, b"ab")])).unwrap();
         let hex = |name: &str| {
             let bytes = fs.read(&dir().join(name)).unwrap().unwrap();
@@ -366,15 +374,14 @@ mod group {
         };
         // The fields are the length, checksum and version, the payload type and sequence number,
         // the Raft index, term and membership, the position and count, and the records.
-        let snapshot = "00000066 SSSSSSSS 02  01 0000000000000002 0000000000000005 0000000000000002 \
-                        00000001 0000000000000001 00000000 00000001 0000000000000008 00000000 00 \
-                        0000000000000007 0000000000000002 0000000a 01 0000000000000007 00 \
-                        00000009 07 0000000000000009";
+        let snapshot = "00000066 SSSSSSSS 02  01 0000000000000002 0000000000000005 0000000000000002 00000001 \
+             0000000000000001 00000000 00000001 0000000000000008 00000000 00 0000000000000007 \
+             0000000000000002 0000000a 01 0000000000000007 00 00000009 07 0000000000000009";
         let header = "00000012 SSSSSSSS 02  02 0000000000000002 0000000000000007";
         let rest = "0000002e SSSSSSSS 02  04 0000000000000000 0000000000000002 0000000000000001 \
                     0000000000000005 0000000000000000 00000000";
         let written = "0000003d SSSSSSSS 02  04 0000000000000001 0000000000000003 0000000000000001 \
-                       0000000000000005 0000000000000006 00000001 0000000000000003 00 00000002 6162";
+             0000000000000005 0000000000000006 00000001 0000000000000003 00 00000002 6162";
         let same = |found: &str, golden: &str| {
             let golden = golden.replace(' ', "");
             found.len() == golden.len()
@@ -385,15 +392,15 @@ mod group {
     }
 
     #[test]
-    fn entries_replace_what_is_there_from_the_first_of_them_on() {
-        let (sim, fs, mut storage) = begun();
-        assert_eq!(found(&fs).entries, []);
+    fn write_replaces_entries_from_its_first_index() {
+        let (sim, fs, mut storage) = converted_member();
+        assert_eq!(group_log(&fs).entries, []);
         storage.write(&write(2, (6..=9).map(|index| entry(index, 2, b"old")).collect())).unwrap();
         storage.write(&write(3, vec![])).unwrap();
         storage.write(&write(3, vec![entry(8, 3, b"new")])).unwrap();
         for seed in 0..20 {
             let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut Rng::new(seed)));
-            let GroupLog { base, hard_state, entries } = found(&fs);
+            let GroupLog { base, hard_state, entries } = group_log(&fs);
             assert_eq!((base.index, base.term, &base.conf.learners[..]), (5, 2, &[8][..]));
             assert_eq!(hard_state, HardState { term: 3, vote: 1, commit: 5 });
             let expected = [entry(6, 2, b"old"), entry(7, 2, b"old"), entry(8, 3, b"new")];
@@ -402,26 +409,26 @@ mod group {
     }
 
     #[test]
-    fn a_torn_write_is_cut_off_and_damage_before_it_is_refused() {
-        let (_, fs, mut storage) = begun();
+    fn torn_write_is_truncated_but_earlier_corruption_is_rejected() {
+        let (_, fs, mut storage) = converted_member();
         let path = dir().join("LOG-2");
         storage.write(&write(2, vec![entry(6, 2, b"a")])).unwrap();
-        let whole = storage.len;
+        let intact = storage.len;
         storage.write(&write(2, vec![entry(7, 2, b"b")])).unwrap();
         let log = fs.open(&path).unwrap();
         log.set_len(storage.len - 1).unwrap();
         let recovered = open(&fs).unwrap();
-        assert_eq!(recovered.cut, storage.len - 1 - whole);
+        assert_eq!(recovered.truncated_bytes, storage.len - 1 - intact);
         let mut storage = recovered.storage;
         storage.write(&write(2, vec![entry(7, 2, b"c")])).unwrap();
-        assert_eq!(found(&fs).entries[1], entry(7, 2, b"c"));
-        log.write_all_at(b"x", whole - 1).unwrap();
-        let refused = message(open(&fs));
-        assert!(refused.contains("so this is not a torn write"), "{refused}");
+        assert_eq!(group_log(&fs).entries[1], entry(7, 2, b"c"));
+        log.write_all_at(b"x", intact - 1).unwrap();
+        let error = message(open(&fs));
+        assert!(error.contains("so this is not a torn write"), "{error}");
     }
 
     #[test]
-    fn it_becomes_one_in_one_step_at_every_operation() {
+    fn conversion_to_group_format_is_atomic() {
         let mut rng = Rng::new(4);
         let mut seen = [0, 0];
         for operations in 0..40 {

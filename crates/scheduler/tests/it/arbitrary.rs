@@ -7,30 +7,30 @@ use std::{collections::BTreeMap, time::Duration};
 
 use runtime::Rng;
 use scheduler::{
-    Change, ChangeStyle, ClusterConfig, Instruction, Now, Order, RegionInfo, ScheduleConfig,
-    Scheduler, Store, StoreStats,
+    Change, ChangeStyle, ClusterConfig, DispatchedStep, Instruction, Now, RegionInfo,
+    ScheduleConfig, Scheduler, Store, StoreStats,
 };
 use types::{
     ApiMode, ClusterId, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
 };
 
 const STORES: u64 = 6;
-const STEPS_A_SEED: u64 = 400;
+const STEPS_PER_SEED: u64 = 400;
 
 #[test]
-fn nothing_that_is_reported_breaks_anything() {
+fn random_requests_produce_only_valid_steps() {
     let steps = std::env::var("SCHEDULER_ARBITRARY_STEPS");
     let steps = steps.map_or(60_000, |steps| steps.parse::<u64>().unwrap());
-    let mut done = BTreeMap::new();
-    for seed in 0..steps / STEPS_A_SEED {
+    let mut counts = BTreeMap::new();
+    for seed in 0..steps / STEPS_PER_SEED {
         let mut world = World::new(seed);
-        for _ in 0..STEPS_A_SEED {
-            world.step(&mut done);
+        for _ in 0..STEPS_PER_SEED {
+            world.step(&mut counts);
         }
     }
-    println!("{done:?}");
+    println!("{counts:?}");
     for kind in ["reports", "steps", "admin operators", "ticks", "splits", "restarts"] {
-        assert!(done.get(kind).is_some_and(|&count| 100 < count), "{kind}: {done:?}");
+        assert!(counts.get(kind).is_some_and(|&count| 100 < count), "{kind}: {counts:?}");
     }
 }
 
@@ -52,15 +52,15 @@ impl World {
         World { rng: Rng::new(seed), now: Duration::from_secs(1), scheduler }
     }
 
-    fn step(&mut self, done: &mut BTreeMap<&'static str, u64>) {
-        let mut count = |what, times: usize| *done.entry(what).or_default() += times as u64;
+    fn step(&mut self, counts: &mut BTreeMap<&'static str, u64>) {
+        let mut count = |what, times: usize| *counts.entry(what).or_default() += times as u64;
         match self.rng.range(0..20) {
             0..=5 => {
                 let report = self.report();
-                if let Ok(answer) = self.scheduler.region_heartbeat(report) {
+                if let Ok(response) = self.scheduler.region_heartbeat(report) {
                     count("reports", 1);
-                    count("steps", usize::from(answer.value.is_some()));
-                    answer.value.iter().for_each(|order| self.check(order));
+                    count("steps", usize::from(response.value.is_some()));
+                    response.value.iter().for_each(|step| self.check(step));
                 }
             }
             6..=9 => self.store_heartbeat(),
@@ -71,14 +71,17 @@ impl World {
                 }
                 let now = self.clock();
                 self.scheduler.tick(now);
-                let orders = self.scheduler.take_orders().value;
+                let steps = self.scheduler.take_dispatched_steps().value;
                 count("ticks", 1);
-                count("steps", orders.len());
-                orders.iter().for_each(|order| self.check(order));
+                count("steps", steps.len());
+                steps.iter().for_each(|step| self.check(step));
             }
             14..=15 => {
                 let (region, change) = (RegionId(self.rng.range(0..8)), self.change());
-                count("admin operators", usize::from(self.scheduler.add_operator(region, change).is_ok()));
+                count(
+                    "admin operators",
+                    usize::from(self.scheduler.add_operator(region, change).is_ok()),
+                );
             }
             16 => self.settings(),
             17 => {
@@ -87,14 +90,15 @@ impl World {
                 let _ = match self.rng.range(0..8) {
                     0 => self.scheduler.remove_store(id).map(drop),
                     1..=3 => self.scheduler.restore_store(id).map(drop),
-                    4 => self.scheduler.forget_tombstones().map(drop),
+                    4 => self.scheduler.purge_tombstones().map(drop),
                     _ => self.scheduler.oldest_version().map(drop),
                 };
             }
             18 => {
                 let report = self.report().region;
-                let asked = self.scheduler.ask_batch_split(&report, self.rng.range(0..4) as u32);
-                count("splits", usize::from(asked.is_ok()));
+                let split_ids =
+                    self.scheduler.ask_batch_split(&report, self.rng.range(0..4) as u32);
+                count("splits", usize::from(split_ids.is_ok()));
                 let halves = vec![self.report().region, report];
                 let _ = self.scheduler.report_batch_split(halves);
             }
@@ -197,14 +201,17 @@ impl World {
 
     /// Checks that a step matches the region's last reported epoch and leader, and does not remove
     /// the leader or a nonexistent peer.
-    fn check(&self, order: &Order) {
-        let region = self.scheduler.get_region_by_id(order.region).unwrap().value.unwrap();
-        assert_eq!((order.epoch, Some(order.leader)), (region.region.epoch, region.leader));
-        if let Instruction::ChangePeer(change) = &order.instruction {
-            let there = region.region.peers.iter().any(|peer| peer.id == change.peer.id);
+    fn check(&self, step: &DispatchedStep) {
+        let region = self.scheduler.get_region_by_id(step.region).unwrap().value.unwrap();
+        assert_eq!((step.epoch, Some(step.leader)), (region.region.epoch, region.leader));
+        if let Instruction::ChangePeer(change) = &step.instruction {
+            let exists = region.region.peers.iter().any(|peer| peer.id == change.peer.id);
             let removes = change.kind == scheduler::PeerChangeKind::Remove;
-            assert!(there || !removes, "step removes an unknown peer: {order:?} for {region:?}");
-            assert!(!removes || change.peer.id != order.leader.id, "step removes the leader: {order:?} for {region:?}");
+            assert!(exists || !removes, "step removes an unknown peer: {step:?} for {region:?}");
+            assert!(
+                !removes || change.peer.id != step.leader.id,
+                "step removes the leader: {step:?} for {region:?}"
+            );
         }
     }
 }

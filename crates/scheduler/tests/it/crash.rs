@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use runtime::{Fs, Rng, sim::SimFs};
 use scheduler::{
-    Answer, ClusterConfig, LogPosition, Now, RegionInfo, Scheduler, Store,
+    ClusterConfig, LogPosition, Now, RegionInfo, Response, Scheduler, Store,
     storage::{Batch, Recovered, Storage},
 };
 use types::{
@@ -19,58 +19,61 @@ use types::{
 };
 
 const ROUNDS: u64 = 2000;
-const LIVES: u64 = 3;
+const CRASHES_PER_ROUND: u64 = 3;
 
 #[test]
-fn nothing_acknowledged_is_lost_in_random_power_cuts() {
-    let mut executed = Executed::default();
+fn acknowledged_writes_survive_random_power_failures() {
+    let mut coverage = Coverage::default();
     for seed in 0..ROUNDS {
         let mut rng = Rng::new(seed);
         let log_bytes = [300, 1500, 1 << 20][rng.range(0..3) as usize];
         let mut member = Member::create(log_bytes);
-        for _ in 0..LIVES {
+        for _ in 0..CRASHES_PER_ROUND {
             member.disk.cut_power_after(rng.range(0..40));
-            while member.batch_of_requests(&mut rng, &mut executed) {}
-            member = member.power_cut(&mut rng, &mut executed);
+            while member.batch_of_requests(&mut rng, &mut coverage) {}
+            member = member.power_cut(&mut rng, &mut coverage);
         }
     }
-    println!("{ROUNDS} rounds: {executed:?}");
-    assert_eq!(executed.cuts, ROUNDS * LIVES);
+    println!("{ROUNDS} rounds: {coverage:?}");
+    assert_eq!(coverage.cuts, ROUNDS * CRASHES_PER_ROUND);
     assert!(
-        executed.acknowledged > 30 * ROUNDS && executed.at_once > 20 * ROUNDS,
+        coverage.acknowledged > 30 * ROUNDS && coverage.immediate > 20 * ROUNDS,
         "too few requests were acknowledged"
     );
     assert!(
-        executed.torn > ROUNDS / 10 && executed.snapshots > ROUNDS,
+        coverage.torn > ROUNDS / 10 && coverage.snapshots > ROUNDS,
         "too few torn writes or snapshots occurred"
     );
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_whichever_operation_the_power_goes_in() {
-    let mut executed = Executed::default();
+fn acknowledged_writes_survive_power_failure_at_every_operation() {
+    let mut coverage = Coverage::default();
     for seed in 0..5 {
         for operations in 0..120 {
             let mut rng = Rng::new(seed);
             let mut member = Member::create(700);
             member.disk.cut_power_after(operations);
-            while member.batch_of_requests(&mut rng, &mut executed) {}
+            while member.batch_of_requests(&mut rng, &mut coverage) {}
             // The same disk state can have many different crash outcomes.
-            for fate in 0..4 {
-                let mut after = member.copy().power_cut(&mut Rng::new(fate), &mut executed);
-                assert!(after.batch_of_requests(&mut Rng::new(fate), &mut executed), "the member should serve requests after recovery");
+            for crash_seed in 0..4 {
+                let mut after = member.copy().power_cut(&mut Rng::new(crash_seed), &mut coverage);
+                assert!(
+                    after.batch_of_requests(&mut Rng::new(crash_seed), &mut coverage),
+                    "the member should serve requests after recovery"
+                );
             }
         }
     }
-    println!("every operation: {executed:?}");
+    println!("every operation: {coverage:?}");
 }
 
 /// Coverage counters, used to check that the test exercised enough cases.
 #[derive(Debug, Default)]
-struct Executed {
+struct Coverage {
     cuts: u64,
     acknowledged: u64,
-    at_once: u64,
+    immediate: u64,
     torn: u64,
     snapshots: u64,
 }
@@ -83,7 +86,7 @@ struct Member {
     durable: LogPosition,
     log_bytes: u64,
     now: Now,
-    known: Known,
+    observed: Observed,
     /// A counter used for written values, so that later writes always have larger values.
     issued: u64,
 }
@@ -91,7 +94,7 @@ struct Member {
 /// The values that clients have observed. Each one only increases, so the recovered state must be
 /// at least as large.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct Observed {
     timestamp: TimeStamp,
     id: u64,
     bootstrapped: bool,
@@ -105,7 +108,7 @@ struct Known {
 }
 
 /// A callback that updates the observed state when a response is released to its client.
-type Fact = Box<dyn FnOnce(&mut Known)>;
+type Observation = Box<dyn FnOnce(&mut Observed)>;
 
 fn dir() -> &'static Path {
     Path::new("/s")
@@ -128,7 +131,7 @@ impl Member {
             durable: position,
             log_bytes,
             now,
-            known: Known::default(),
+            observed: Observed::default(),
             issued: 0,
         }
     }
@@ -137,22 +140,22 @@ impl Member {
     /// outcome.
     fn copy(&self) -> Member {
         let placeholder = Member::create(self.log_bytes);
-        Member { disk: self.disk.clone(), known: self.known.clone(), ..placeholder }
+        Member { disk: self.disk.clone(), observed: self.observed.clone(), ..placeholder }
     }
 
     /// Runs a few requests that share one fsync, then releases their responses. Returns `false` if
     /// the disk has failed.
-    fn batch_of_requests(&mut self, rng: &mut Rng, executed: &mut Executed) -> bool {
+    fn batch_of_requests(&mut self, rng: &mut Rng, coverage: &mut Coverage) -> bool {
         let mut batch = Batch::new(self.scheduler.position());
-        let mut waiting: Vec<(LogPosition, Fact)> = Vec::new();
+        let mut waiting: Vec<(LogPosition, Observation)> = Vec::new();
         for _ in 0..rng.range(1..6) {
-            self.time_passes(rng);
+            self.advance_time(rng);
             match self.request(rng) {
                 // The response depends only on durable records, so the client sees it even if this
                 // batch is lost.
-                Some((after, fact)) if after <= self.durable => {
-                    fact(&mut self.known);
-                    executed.at_once += 1;
+                Some((after, observe)) if after <= self.durable => {
+                    observe(&mut self.observed);
+                    coverage.immediate += 1;
                 }
                 later => waiting.extend(later),
             }
@@ -163,13 +166,13 @@ impl Member {
             return false;
         }
         self.durable = end;
-        for (after, fact) in waiting {
+        for (after, observe) in waiting {
             assert!(after <= self.durable);
-            fact(&mut self.known);
-            executed.acknowledged += 1;
+            observe(&mut self.observed);
+            coverage.acknowledged += 1;
         }
         if self.storage.needs_snapshot() {
-            executed.snapshots += 1;
+            coverage.snapshots += 1;
             return self
                 .storage
                 .put_snapshot(&self.scheduler.snapshot(), self.scheduler.position())
@@ -178,7 +181,7 @@ impl Member {
         true
     }
 
-    fn time_passes(&mut self, rng: &mut Rng) {
+    fn advance_time(&mut self, rng: &mut Rng) {
         let passed = rng.range(0..200);
         self.now.monotonic += Duration::from_millis(passed);
         self.now.wall_ms = match rng.range(0..20) {
@@ -190,24 +193,25 @@ impl Member {
 
     /// Runs a random request. Returns the log position that its response depends on, and what the
     /// client will observe.
-    fn request(&mut self, rng: &mut Rng) -> Option<(LogPosition, Fact)> {
-        fn fact<T>(
-            answer: Answer<T>,
-            fact: impl FnOnce(T, &mut Known) + 'static,
-        ) -> Option<(LogPosition, Fact)>
+    fn request(&mut self, rng: &mut Rng) -> Option<(LogPosition, Observation)> {
+        fn on_release<T>(
+            response: Response<T>,
+            observe: impl FnOnce(T, &mut Observed) + 'static,
+        ) -> Option<(LogPosition, Observation)>
         where
             T: 'static,
         {
-            let Answer { value, after } = answer;
-            Some((after, Box::new(move |known| fact(value, known))))
+            let Response { value, after } = response;
+            Some((after, Box::new(move |observed| observe(value, observed))))
         }
         let (now, scheduler) = (self.now, &mut self.scheduler);
         self.issued += 1;
         let issued = self.issued;
         match rng.range(0..12) {
             0 => {
-                let answer = scheduler.bootstrap(store(1, 0), vec![region(1)], ApiMode::V1).ok()?;
-                fact(answer, |(), known| known.bootstrapped = true)
+                let response =
+                    scheduler.bootstrap(store(1, 0), vec![region(1)], ApiMode::V1).ok()?;
+                on_release(response, |(), observed| observed.bootstrapped = true)
             }
             1 => {
                 scheduler.tick(now);
@@ -215,54 +219,61 @@ impl Member {
             }
             2 => {
                 let id = rng.range(1..5);
-                fact(scheduler.put_store(store(id, issued)).ok()?, move |(), known| {
-                    known.stores.insert(id, issued);
+                on_release(scheduler.put_store(store(id, issued)).ok()?, move |(), observed| {
+                    observed.stores.insert(id, issued);
                 })
             }
             3 => {
                 let report = RegionInfo { region: region(issued), ..RegionInfo::default() };
-                let answer = scheduler.region_heartbeat(report).ok()?;
-                fact(answer, move |_, known| known.region_version = issued)
+                let response = scheduler.region_heartbeat(report).ok()?;
+                on_release(response, move |_, observed| observed.region_version = issued)
             }
             4 => {
                 let config = ClusterConfig { max_peer_count: issued as u32 };
-                let answer = scheduler.put_cluster_config(config).ok()?;
-                fact(answer, move |(), known| known.config = issued as u32)
+                let response = scheduler.put_cluster_config(config).ok()?;
+                on_release(response, move |(), observed| observed.config = issued as u32)
             }
             5 => {
                 let mode = if rng.chance(0.5) { KeyMode::Raw } else { KeyMode::Txn };
-                let answer = scheduler.latch_key_mode(mode).ok()?;
-                fact(answer, |decided, known| {
-                    assert_eq!(*known.key_mode.get_or_insert(decided), decided, "the key mode was pinned to two different values");
+                let response = scheduler.latch_key_mode(mode).ok()?;
+                on_release(response, |decided, observed| {
+                    assert_eq!(
+                        *observed.key_mode.get_or_insert(decided),
+                        decided,
+                        "the key mode was pinned to two different values"
+                    );
                 })
             }
             6 => {
-                let answer = scheduler.update_gc_safe_point(now, TimeStamp(issued)).ok()?;
-                fact(answer, |safe_point, known| {
-                    known.safe_point = known.safe_point.max(safe_point)
+                let response = scheduler.update_gc_safe_point(now, TimeStamp(issued)).ok()?;
+                on_release(response, |safe_point, observed| {
+                    observed.safe_point = observed.safe_point.max(safe_point)
                 })
             }
             7 => {
-                let answer = scheduler
+                let response = scheduler
                     .update_service_safe_point(now, b"gc_worker", i64::MAX, TimeStamp(issued))
                     .ok()?;
-                fact(answer, |min, known| {
-                    assert!(known.service_safe_point <= min.safe_point);
-                    known.service_safe_point = min.safe_point;
+                on_release(response, |min, observed| {
+                    assert!(observed.service_safe_point <= min.safe_point);
+                    observed.service_safe_point = min.safe_point;
                 })
             }
-            8 => fact(scheduler.alloc_id(rng.range(0..700) as u32).unwrap(), |batch, known| {
-                assert!(known.id < batch.first, "an id was allocated twice");
-                known.id = batch.last;
-            }),
+            8 => on_release(
+                scheduler.alloc_id(rng.range(0..700) as u32).unwrap(),
+                |batch, observed| {
+                    assert!(observed.id < batch.first, "an id was allocated twice");
+                    observed.id = batch.last;
+                },
+            ),
             _ => {
                 let count = rng.range(1..100) as u32;
-                fact(scheduler.tso(now, count).unwrap(), move |last, known| {
+                on_release(scheduler.tso(now, count).unwrap(), move |last, observed| {
                     assert!(
-                        known.timestamp.0 < last.0 - u64::from(count) + 1,
+                        observed.timestamp.0 < last.0 - u64::from(count) + 1,
                         "a timestamp regressed"
                     );
-                    known.timestamp = last;
+                    observed.timestamp = last;
                 })
             }
         }
@@ -270,42 +281,49 @@ impl Member {
 
     /// Cuts the power, restarts the member, and checks the recovered state against what clients
     /// observed.
-    fn power_cut(self, rng: &mut Rng, executed: &mut Executed) -> Member {
-        executed.cuts += 1;
+    fn power_cut(self, rng: &mut Rng, coverage: &mut Coverage) -> Member {
+        coverage.cuts += 1;
         let disk = self.disk.crash(rng);
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
-        let Recovered { storage, records, position, cut, .. } =
-            Storage::open(fs, dir(), self.log_bytes).expect("a power failure should not corrupt the log");
-        executed.torn += u64::from(cut > 0);
+        let Recovered { storage, records, position, truncated_bytes: cut, .. } =
+            Storage::open(fs, dir(), self.log_bytes)
+                .expect("a power failure should not corrupt the log");
+        coverage.torn += u64::from(cut > 0);
         let scheduler = Scheduler::recover(records, position).unwrap();
-        check(&scheduler, &self.known);
+        check(&scheduler, &self.observed);
         Member { disk, scheduler, storage, durable: position, ..self }
     }
 }
 
 /// Checks the recovered state against the observed state. Ids and timestamps are checked by later
 /// allocations instead.
-fn check(scheduler: &Scheduler, known: &Known) {
+fn check(scheduler: &Scheduler, observed: &Observed) {
     assert_eq!(scheduler.cluster_id(), ClusterId(7));
     if !scheduler.is_bootstrapped().value {
-        assert!(!known.bootstrapped, "an acknowledged bootstrap was lost");
+        assert!(!observed.bootstrapped, "an acknowledged bootstrap was lost");
         return;
     }
-    for (&id, &number) in &known.stores {
+    for (&id, &number) in &observed.stores {
         let found = scheduler.get_store(StoreId(id)).unwrap().value.store.address;
         assert!(
             number <= found[1..].parse().unwrap(),
             "store {id} was acknowledged with address h{number} but recovered with {found}"
         );
     }
-    assert!(scheduler.get_store(StoreId(1)).is_ok(), "the first store should be persisted with the bootstrap");
-    let region =
-        scheduler.get_region(b"k").unwrap().value.expect("the first region should be persisted with the bootstrap");
-    assert!(known.region_version <= region.region.epoch.version);
-    assert!(known.config <= scheduler.cluster_config().unwrap().value.max_peer_count);
-    assert!(known.safe_point <= scheduler.gc_safe_point().unwrap().value);
-    if known.key_mode.is_some() {
-        assert_eq!(scheduler.key_mode().unwrap().value, known.key_mode);
+    assert!(
+        scheduler.get_store(StoreId(1)).is_ok(),
+        "the first store should be persisted with the bootstrap"
+    );
+    let region = scheduler
+        .get_region(b"k")
+        .unwrap()
+        .value
+        .expect("the first region should be persisted with the bootstrap");
+    assert!(observed.region_version <= region.region.epoch.version);
+    assert!(observed.config <= scheduler.cluster_config().unwrap().value.max_peer_count);
+    assert!(observed.safe_point <= scheduler.gc_safe_point().unwrap().value);
+    if observed.key_mode.is_some() {
+        assert_eq!(scheduler.key_mode().unwrap().value, observed.key_mode);
     }
 }
 

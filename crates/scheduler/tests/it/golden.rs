@@ -13,8 +13,9 @@ use std::{error::Error, fmt::Write as _, fs, sync::Arc, time::Duration};
 
 use goldenscript::{Context, Runner};
 use scheduler::{
-    Advanced, Answer, ClusterConfig, GcState, LogPosition, Now, Record, RegionInfo, Result,
-    Scheduler, ServiceSafePoint, Store, StoreFilter, StoreInfo, StoreState, StoreStats,
+    ClusterConfig, GcState, LogPosition, Now, Record, RegionInfo, Response, Result,
+    SafePointAdvance, Scheduler, ServiceSafePoint, Store, StoreFilter, StoreInfo, StoreState,
+    StoreStats,
 };
 use types::{
     ApiMode, ClusterId, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId,
@@ -186,9 +187,9 @@ impl World {
         World { durable: log.len(), scheduler, now, log, holding: false }
     }
 
-    fn show<T>(&self, answer: Result<Answer<T>>, draw: impl FnOnce(T) -> String) -> String {
-        match answer {
-            Ok(Answer { value, after }) => match draw(value) {
+    fn show<T>(&self, response: Result<Response<T>>, render: impl FnOnce(T) -> String) -> String {
+        match response {
+            Ok(Response { value, after }) => match render(value) {
                 text if self.is_durable(after) => text,
                 text => format!("{text} (after @{})", after.0),
             },
@@ -216,7 +217,7 @@ impl Runner for World {
         }
         for record in self.scheduler.take_outbox() {
             self.log.push(record);
-            writeln!(out, "  @{} {}", self.log.len(), draw_record(self.log.last().unwrap()))?;
+            writeln!(out, "  @{} {}", self.log.len(), format_record(self.log.last().unwrap()))?;
         }
         if !self.holding {
             self.durable = self.log.len();
@@ -249,13 +250,13 @@ impl World {
                     let _ = s.tso(now, count)?;
                     s.take_outbox().into_iter().for_each(|record| self.log.push(record));
                 }
-                let answer = s.tso(now, count);
-                self.show(answer, |last| match count {
-                    1 => draw_timestamp(last),
+                let response = s.tso(now, count);
+                self.show(response, |last| match count {
+                    1 => format_timestamp(last),
                     _ => format!(
                         "{} to {}",
-                        draw_timestamp(TimeStamp(last.0 + 1 - u64::from(count))),
-                        draw_timestamp(last)
+                        format_timestamp(TimeStamp(last.0 + 1 - u64::from(count))),
+                        format_timestamp(last)
                     ),
                 })
             }
@@ -264,8 +265,8 @@ impl World {
                 String::new()
             }
             Command::Id(count) => {
-                let answer = s.alloc_id(count.unwrap_or(0));
-                self.show(answer, |batch| match batch.last - batch.first {
+                let response = s.alloc_id(count.unwrap_or(0));
+                self.show(response, |batch| match batch.last - batch.first {
                     0 => format!("{}", batch.first),
                     _ => format!("{} to {}", batch.first, batch.last),
                 })
@@ -287,8 +288,8 @@ impl World {
                     peers: vec![peer(i + 10)],
                 };
                 let regions = (1..).zip(ranges).map(region).collect();
-                let answer = s.bootstrap(new_store(*store), regions, api.unwrap_or_default());
-                self.show(answer, |()| "ok".into())
+                let response = s.bootstrap(new_store(*store), regions, api.unwrap_or_default());
+                self.show(response, |()| "ok".into())
             }
             Command::BootstrapRegion { store, region, start, end, peers } => {
                 let region = Region {
@@ -297,12 +298,12 @@ impl World {
                     epoch: RegionEpoch::FIRST,
                     peers: peers.0.clone(),
                 };
-                let answer = s.bootstrap(new_store(*store), vec![region], ApiMode::V1);
-                self.show(answer, |()| "ok".into())
+                let response = s.bootstrap(new_store(*store), vec![region], ApiMode::V1);
+                self.show(response, |()| "ok".into())
             }
             Command::IsBootstrapped => {
-                let answer = s.is_bootstrapped();
-                self.show(Ok(answer), |is| format!("{is}"))
+                let response = s.is_bootstrapped();
+                self.show(Ok(response), |is| format!("{is}"))
             }
             Command::Store { id, address, state, version } => {
                 let store = Store {
@@ -315,19 +316,19 @@ impl World {
                     version: version.clone(),
                     ..new_store(*id)
                 };
-                let answer = s.put_store(store);
-                self.show(answer, |()| "ok".into())
+                let response = s.put_store(store);
+                self.show(response, |()| "ok".into())
             }
             Command::GetStore(id) => {
-                let answer = s.get_store(StoreId(*id));
-                self.show(answer, |info| draw_store_info(&info))
+                let response = s.get_store(StoreId(*id));
+                self.show(response, |info| format_store_info(&info))
             }
             Command::Stores(filter) => {
                 let filter =
                     if filter.is_some() { StoreFilter::ExceptTombstone } else { StoreFilter::All };
-                let answer = s.all_stores(filter);
-                self.show(answer, |all| {
-                    all.iter().map(draw_store_info).collect::<Vec<_>>().join("\n")
+                let response = s.all_stores(filter);
+                self.show(response, |all| {
+                    all.iter().map(format_store_info).collect::<Vec<_>>().join("\n")
                 })
             }
             Command::StoreHeartbeat { id, available } => {
@@ -336,8 +337,8 @@ impl World {
                     available: *available,
                     ..StoreStats::default()
                 };
-                let answer = s.store_heartbeat(now, stats);
-                self.show(answer, |()| "ok".into())
+                let response = s.store_heartbeat(now, stats);
+                self.show(response, |()| "ok".into())
             }
             Command::Region { id, start, end, epoch, peers, leader, pending, size } => {
                 let report = RegionInfo {
@@ -355,82 +356,84 @@ impl World {
                     approximate_size: *size,
                     ..RegionInfo::default()
                 };
-                let answer = s.region_heartbeat(report);
-                self.show(answer, |_| "ok".into())
+                let response = s.region_heartbeat(report);
+                self.show(response, |_| "ok".into())
             }
             Command::Find(key) => {
-                let answer = s.get_region(key.as_bytes());
-                self.show(answer, |found| draw_found(found.as_ref()))
+                let response = s.get_region(key.as_bytes());
+                self.show(response, |found| format_optional_region(found.as_ref()))
             }
             Command::Prev(key) => {
-                let answer = s.get_prev_region(key.as_bytes());
-                self.show(answer, |found| draw_found(found.as_ref()))
+                let response = s.get_prev_region(key.as_bytes());
+                self.show(response, |found| format_optional_region(found.as_ref()))
             }
             Command::GetRegion(id) => {
-                let answer = s.get_region_by_id(RegionId(*id));
-                self.show(answer, |found| draw_found(found.as_ref()))
+                let response = s.get_region_by_id(RegionId(*id));
+                self.show(response, |found| format_optional_region(found.as_ref()))
             }
             Command::Regions { start, end, limit } => {
-                let answer = s.scan_regions(&KeyRange::new(start.clone(), end.clone()), *limit);
-                self.show(answer, |all| match &all[..] {
+                let response = s.scan_regions(&KeyRange::new(start.clone(), end.clone()), *limit);
+                self.show(response, |all| match &all[..] {
                     [] => "none".into(),
-                    all => all.iter().map(draw_info).collect::<Vec<_>>().join("\n"),
+                    all => all.iter().map(format_region_info).collect::<Vec<_>>().join("\n"),
                 })
             }
             Command::Config { max_peer_count: Some(max_peer_count) } => {
-                let answer =
+                let response =
                     s.put_cluster_config(ClusterConfig { max_peer_count: *max_peer_count });
-                self.show(answer, |()| "ok".into())
+                self.show(response, |()| "ok".into())
             }
             Command::Config { max_peer_count: None } => {
-                let answer = s.cluster_config();
-                self.show(answer, |config| format!("max_peer_count={}", config.max_peer_count))
+                let response = s.cluster_config();
+                self.show(response, |config| format!("max_peer_count={}", config.max_peer_count))
             }
             Command::Setting { name, value } => {
                 let settings = [(name.clone(), value.clone())].into_iter().collect();
-                let answer = s.put_settings(settings);
-                self.show(Ok(answer), |()| "ok".into())
+                let response = s.put_settings(settings);
+                self.show(Ok(response), |()| "ok".into())
             }
             Command::Settings => format!("{:?}", s.settings()),
             Command::KeyMode(Some(mode)) => {
-                let answer =
+                let response =
                     s.latch_key_mode(if mode == "raw" { KeyMode::Raw } else { KeyMode::Txn });
-                self.show(answer, |decided| format!("{decided}"))
+                self.show(response, |decided| format!("{decided}"))
             }
             Command::KeyMode(None) => {
-                let answer = s.key_mode();
-                self.show(answer, |mode| mode.map_or("undecided".into(), |mode| format!("{mode}")))
+                let response = s.key_mode();
+                self.show(response, |mode| {
+                    mode.map_or("undecided".into(), |mode| format!("{mode}"))
+                })
             }
             Command::SafePoint(Some(safe_point)) => {
-                let answer = s.update_gc_safe_point(now, TimeStamp(*safe_point));
-                self.show(answer, |safe_point| format!("{safe_point}"))
+                let response = s.update_gc_safe_point(now, TimeStamp(*safe_point));
+                self.show(response, |safe_point| format!("{safe_point}"))
             }
             Command::SafePoint(None) => {
-                let answer = s.gc_safe_point();
-                self.show(answer, |safe_point| format!("{safe_point}"))
+                let response = s.gc_safe_point();
+                self.show(response, |safe_point| format!("{safe_point}"))
             }
             Command::TxnSafePoint(target) => {
-                let answer = s.advance_txn_safe_point(now, TimeStamp(*target));
-                self.show(answer, |advanced| draw_advanced(&advanced))
+                let response = s.advance_txn_safe_point(now, TimeStamp(*target));
+                self.show(response, |advanced| format_advance(&advanced))
             }
             Command::Collect(target) => {
-                let answer = s.advance_gc_safe_point(now, TimeStamp(*target));
-                self.show(answer, |advanced| draw_advanced(&advanced))
+                let response = s.advance_gc_safe_point(now, TimeStamp(*target));
+                self.show(response, |advanced| format_advance(&advanced))
             }
             Command::Barrier { name, at: 0, .. } => {
-                let answer = s.remove_gc_barrier(now, name.as_bytes());
-                self.show(answer, |removed| {
-                    removed.map_or("there was none".into(), |barrier| draw_barrier(&barrier))
+                let response = s.remove_gc_barrier(now, name.as_bytes());
+                self.show(response, |removed| {
+                    removed.map_or("there was none".into(), |barrier| format_barrier(&barrier))
                 })
             }
             Command::Barrier { name, ttl, at } => {
-                let answer = s.put_gc_barrier(now, name.as_bytes(), *ttl, TimeStamp(*at));
-                self.show(answer, |barrier| draw_barrier(&barrier))
+                let response = s.put_gc_barrier(now, name.as_bytes(), *ttl, TimeStamp(*at));
+                self.show(response, |barrier| format_barrier(&barrier))
             }
             Command::GcState => {
-                let answer = s.gc_state(now);
-                self.show(answer, |GcState { txn_safe_point, gc_safe_point, barriers }| {
-                    let barriers: Vec<_> = barriers.iter().map(draw_barrier).collect();
+                let response = s.gc_state(now);
+                self.show(response, |GcState { txn_safe_point, gc_safe_point, barriers }| {
+                    let barriers: Vec<_> = barriers.iter().map(format_barrier).collect();
                     let barriers =
                         if barriers.is_empty() { "none".to_owned() } else { barriers.join(", ") };
                     format!("txn {txn_safe_point}, GC {gc_safe_point}, barriers: {barriers}")
@@ -441,9 +444,9 @@ impl World {
                     None | Some("never") => i64::MAX,
                     Some(ttl) => ttl.parse()?,
                 };
-                let answer =
+                let response =
                     s.update_service_safe_point(now, name.as_bytes(), ttl, TimeStamp(*safe_point));
-                self.show(answer, |min| {
+                self.show(response, |min| {
                     let ttl = match min.ttl_seconds {
                         seconds if seconds > 1 << 40 => "never".to_owned(),
                         seconds => format!("{seconds} s"),
@@ -456,8 +459,8 @@ impl World {
                 })
             }
             Command::Operator(region) => {
-                let answer = s.operator(RegionId(*region));
-                self.show(answer, |info| info.desc.to_owned())
+                let response = s.operator(RegionId(*region));
+                self.show(response, |info| info.desc.to_owned())
             }
             Command::CheckCluster(id) => match s.check_cluster(ClusterId(*id)) {
                 Ok(()) => "ok".into(),
@@ -475,7 +478,7 @@ impl World {
                 let lost = self.log.split_off(self.durable);
                 self.restart_with(self.log.clone(), self.durable);
                 self.holding = false;
-                lost.iter().map(|record| format!("lost: {}\n", draw_record(record))).collect()
+                lost.iter().map(|record| format!("lost: {}\n", format_record(record))).collect()
             }
             Command::Restart => {
                 self.restart_with(self.scheduler.snapshot(), self.log.len());
@@ -483,7 +486,7 @@ impl World {
             }
             Command::Snapshot => {
                 let records = s.snapshot();
-                records.iter().map(draw_record).collect::<Vec<_>>().join("\n")
+                records.iter().map(format_record).collect::<Vec<_>>().join("\n")
             }
         })
     }
@@ -511,7 +514,8 @@ impl std::str::FromStr for Peers {
 }
 
 fn parse_epoch(text: &str) -> Result<RegionEpoch, Box<dyn Error>> {
-    let (conf_ver, version) = text.split_once('/').ok_or("invalid epoch: expected CONF_VER/VERSION")?;
+    let (conf_ver, version) =
+        text.split_once('/').ok_or("invalid epoch: expected CONF_VER/VERSION")?;
     Ok(RegionEpoch { conf_ver: conf_ver.parse()?, version: version.parse()? })
 }
 
@@ -519,21 +523,21 @@ fn new_store(id: u64) -> Store {
     Store { id: StoreId(id), address: format!("host{id}"), ..Store::default() }
 }
 
-fn draw_barrier(barrier: &ServiceSafePoint) -> String {
+fn format_barrier(barrier: &ServiceSafePoint) -> String {
     let ServiceSafePoint { service, safe_point, ttl_seconds } = barrier;
     format!("{} at {safe_point} for {ttl_seconds} s", key::display(service))
 }
 
-fn draw_advanced(Advanced { old, new, blocker }: &Advanced) -> String {
-    let held = blocker.as_ref().map(|by| format!(", held by {}", draw_barrier(by)));
+fn format_advance(SafePointAdvance { old, new, blocker }: &SafePointAdvance) -> String {
+    let held = blocker.as_ref().map(|by| format!(", held by {}", format_barrier(by)));
     format!("from {old} to {new}{}", held.unwrap_or_default())
 }
 
-fn draw_timestamp(ts: TimeStamp) -> String {
+fn format_timestamp(ts: TimeStamp) -> String {
     format!("{}.{}", ts.physical_ms(), ts.logical())
 }
 
-fn draw_store(store: &Store) -> String {
+fn format_store(store: &Store) -> String {
     let version = if store.version.is_empty() {
         String::new()
     } else {
@@ -542,8 +546,8 @@ fn draw_store(store: &Store) -> String {
     format!("store {} {} at {}{version}", store.id, store.state.name(), store.address)
 }
 
-fn draw_store_info(info: &StoreInfo) -> String {
-    let mut out = draw_store(&info.store);
+fn format_store_info(info: &StoreInfo) -> String {
+    let mut out = format_store(&info.store);
     if let Some(stats) = &info.stats {
         write!(out, ", available {} at {}", stats.available, info.last_heartbeat.unwrap().wall_ms)
             .unwrap();
@@ -560,30 +564,30 @@ fn draw_store_info(info: &StoreInfo) -> String {
     out
 }
 
-fn draw_peers(peers: &[Peer]) -> String {
+fn format_peers(peers: &[Peer]) -> String {
     peers.iter().map(|peer| format!("{}@{}", peer.id, peer.store_id)).collect::<Vec<_>>().join(" ")
 }
 
-fn draw_region(region: &Region, leader: Option<Peer>) -> String {
+fn format_region(region: &Region, leader: Option<Peer>) -> String {
     let bound = |bytes: &[u8], open: &str| {
         if bytes.is_empty() { open.to_owned() } else { key::display(bytes) }
     };
-    let leader =
-        leader.map_or("no leader".to_owned(), |leader| format!("leader {}", draw_peers(&[leader])));
+    let leader = leader
+        .map_or("no leader".to_owned(), |leader| format!("leader {}", format_peers(&[leader])));
     format!(
         "region {} [{}, {}) epoch {} peers {} {leader}",
         region.id,
         bound(&region.range.start, "-∞"),
         bound(&region.range.end, "+∞"),
         region.epoch,
-        draw_peers(&region.peers)
+        format_peers(&region.peers)
     )
 }
 
-fn draw_info(info: &Arc<RegionInfo>) -> String {
-    let mut out = draw_region(&info.region, info.leader);
+fn format_region_info(info: &Arc<RegionInfo>) -> String {
+    let mut out = format_region(&info.region, info.leader);
     if !info.pending_peers.is_empty() {
-        write!(out, " pending {}", draw_peers(&info.pending_peers)).unwrap();
+        write!(out, " pending {}", format_peers(&info.pending_peers)).unwrap();
     }
     if info.approximate_size > 0 {
         write!(out, " {} bytes", info.approximate_size).unwrap();
@@ -591,20 +595,20 @@ fn draw_info(info: &Arc<RegionInfo>) -> String {
     out
 }
 
-fn draw_found(found: Option<&Arc<RegionInfo>>) -> String {
-    found.map_or("none".into(), draw_info)
+fn format_optional_region(found: Option<&Arc<RegionInfo>>) -> String {
+    found.map_or("none".into(), format_region_info)
 }
 
-fn draw_record(record: &Record) -> String {
+fn format_record(record: &Record) -> String {
     match record {
         Record::Created { cluster_id, api_mode } => {
             format!("cluster {cluster_id} created, api {api_mode}")
         }
         Record::Bootstrapped => "bootstrapped".into(),
-        Record::StorePut(store) => draw_store(store),
-        Record::RegionPut { region, leader } => draw_region(region, *leader),
+        Record::StorePut(store) => format_store(store),
+        Record::RegionPut { region, leader } => format_region(region, *leader),
         Record::ConfigPut(config) => format!("config max_peer_count={}", config.max_peer_count),
-        Record::KeyModeLatched(mode) => format!("key mode {mode}"),
+        Record::KeyModePinned(mode) => format!("key mode {mode}"),
         Record::IdWindow { end } => format!("id window up to {end}"),
         Record::TsoWindow { end_ms } => format!("timestamp window up to {end_ms}"),
         Record::GcSafePoint(safe_point) => format!("GC safe point {safe_point}"),
@@ -619,13 +623,13 @@ fn draw_record(record: &Record) -> String {
         Record::ServiceSafePointRemoved { service } => {
             format!("service {} removed", key::display(service))
         }
-        Record::StoreForgotten { store } => format!("store {store} forgotten"),
+        Record::StorePurged { store } => format!("store {store} forgotten"),
         Record::SettingPut { name, value } => format!("setting {name}={value}"),
         Record::LevelRaised(level) => format!("feature level {level}"),
         Record::StoreIncarnation { store, counter, .. } => {
             format!("store {store} incarnation {counter}")
         }
-        Record::ClockFollowed(correction) => format!("{correction:?}"),
+        Record::ClockCorrected(correction) => format!("{correction:?}"),
         Record::MemberPut(member) => format!("{member:?}"),
         Record::MemberRemoved { id } => format!("member {id} removed"),
         Record::KeyspacePut(keyspace) => format!("{keyspace:?}"),
@@ -635,16 +639,18 @@ fn draw_record(record: &Record) -> String {
 
 #[test]
 fn golden_scripts() {
-    let folders = fs::read_dir("tests/golden").unwrap().map(|folder| folder.unwrap().path());
+    let dirs = fs::read_dir("tests/golden").unwrap().map(|dir| dir.unwrap().path());
     let mut scripts = 0;
     // The placement and group scripts have their own runners and commands.
-    for folder in
-        folders.filter(|folder| !folder.ends_with("placement") && !folder.ends_with("group"))
-    {
-        for script in fs::read_dir(folder).unwrap() {
+    for dir in dirs.filter(|dir| !dir.ends_with("placement") && !dir.ends_with("group")) {
+        for script in fs::read_dir(dir).unwrap() {
             let path = script.unwrap().path();
             let text = fs::read_to_string(&path).unwrap();
-            assert!(text.starts_with("# "), "{} must start with a comment that states the tested property", path.display());
+            assert!(
+                text.starts_with("# "),
+                "{} must start with a comment that states the tested property",
+                path.display()
+            );
             println!("{}", path.display());
             goldenscript::run(&mut World::new(ApiMode::V1), &path).unwrap();
             scripts += 1;

@@ -22,7 +22,7 @@ use std::{
 
 use goldenscript::{Context, Runner};
 use runtime::Rng;
-use scheduler::{Answer, LogPosition, Member, Now, Scheduler, Store, group::Replicated};
+use scheduler::{LogPosition, Member, Now, Response, Scheduler, Store, group::Replicated};
 use types::{ApiMode, StoreId, TimeStamp, limits};
 
 use machine::{BEGIN_MS, Machine};
@@ -87,7 +87,7 @@ struct World {
     held: BTreeSet<usize>,
     /// Responses that are waiting for a commit, each with its machine index and log position.
     waiting: Vec<(usize, LogPosition, String)>,
-    said: BTreeMap<usize, String>,
+    printed_roles: BTreeMap<usize, String>,
     out: String,
 }
 
@@ -101,11 +101,11 @@ impl World {
             cut: BTreeSet::new(),
             held: BTreeSet::new(),
             waiting: Vec::new(),
-            said: BTreeMap::new(),
+            printed_roles: BTreeMap::new(),
             out: String::new(),
         };
         let mut first = Machine::new(0);
-        first.found(Member { id: 1, name: "first".into(), address: "host-1:2379".into() });
+        first.create_cluster(Member { id: 1, name: "first".into(), address: "host-1:2379".into() });
         first.start(world.time, &mut world.rng);
         world.machines.push(first);
         world.ids.push(1);
@@ -115,8 +115,8 @@ impl World {
         }
         world.pass(500, None);
         world.out.clear();
-        world.said.clear();
-        world.say_roles();
+        world.printed_roles.clear();
+        world.print_roles();
         world
     }
 
@@ -125,19 +125,19 @@ impl World {
     }
 
     /// Adds a new machine to the group through machine `via`.
-    fn add(&mut self, asked: usize) {
-        self.take_in(asked, self.machines.len() + 1);
+    fn add(&mut self, via: usize) {
+        self.add_machine(via, self.machines.len() + 1);
     }
 
     /// Joins machine `number` to the group with an empty disk, retrying while the request returns
     /// `Busy`.
-    fn take_in(&mut self, asked: usize, number: usize) {
+    fn add_machine(&mut self, via: usize, number: usize) {
         let address = format!("host-{number}:2379");
         for _ in 0..10 {
-            let now = self.machines[asked].now(self.time);
-            let Some(core) = self.core(asked) else { return };
+            let now = self.machines[via].now(self.time);
+            let Some(core) = self.core(via) else { return };
             match core.add_member(now, "", &address) {
-                Ok(Answer { value: member, .. }) => {
+                Ok(Response { value: member, .. }) => {
                     let id = member.id;
                     let mut machine = Machine::new(number as u64);
                     machine.join(member);
@@ -187,21 +187,21 @@ impl World {
                 break;
             }
             for message in messages {
-                let place = |id| self.ids.iter().position(|&member| member == id);
-                let (from, to) = (place(message.from), place(message.to));
+                let index_of = |id| self.ids.iter().position(|&member| member == id);
+                let (from, to) = (index_of(message.from), index_of(message.to));
                 let (Some(from), Some(to)) = (from, to) else { continue };
                 let now = self.machines[to].now(self.time);
                 let is_cut = self.cut.contains(&from) || self.cut.contains(&to);
                 if !is_cut {
-                    self.stepped(to, |core| core.step(message, now));
+                    self.step_core(to, |core| core.step(message, now));
                 }
             }
         }
-        self.answer();
-        self.say_roles();
+        self.release_responses();
+        self.print_roles();
     }
 
-    fn stepped(
+    fn step_core(
         &mut self,
         machine: usize,
         step: impl FnOnce(&mut Replicated) -> scheduler::Result<()>,
@@ -218,12 +218,12 @@ impl World {
         let now = self.machines[machine].now(self.time);
         let is_held = self.held.contains(&machine);
         let Some(process) = &mut self.machines[machine].process else { return false };
-        if process.task.is_none() && process.core.is_over() {
-            self.waiting.retain(|(asked, ..)| *asked != machine);
+        if process.task.is_none() && process.core.needs_reload() {
+            self.waiting.retain(|(via, ..)| *via != machine);
             writeln!(self.out, "{} was deposed, and begins again from its disk", machine + 1)
                 .unwrap();
             let process = self.machines[machine].process.take().unwrap();
-            self.machines[machine].process = Some(process.begin_again(now));
+            self.machines[machine].process = Some(process.reload(now));
             return true;
         }
         if process.task.is_none() {
@@ -232,71 +232,71 @@ impl World {
         let Some(task) = process.task.take_if(|_| !is_held) else { return false };
         let done = task.perform(&mut process.storage).unwrap();
         if process.storage.needs_snapshot() {
-            process.core.shorten_log();
+            process.core.request_compaction();
         }
-        if !process.core.is_over() {
-            self.stepped(machine, |core| core.task_done(done, now));
+        if !process.core.needs_reload() {
+            self.step_core(machine, |core| core.task_done(done, now));
         }
         true
     }
 
     /// Prints the waiting responses whose records have committed.
-    fn answer(&mut self) {
+    fn release_responses(&mut self) {
         let committed: Vec<Option<LogPosition>> = (0..self.machines.len())
             .map(|machine| self.core(machine).map(|core| core.committed()))
             .collect();
         let waiting = std::mem::take(&mut self.waiting);
-        let is_ready = |(asked, after, _): &(usize, LogPosition, String)| {
-            committed[*asked].is_some_and(|committed| *after <= committed)
+        let is_ready = |(via, after, _): &(usize, LogPosition, String)| {
+            committed[*via].is_some_and(|committed| *after <= committed)
         };
         let (ready, later) = waiting.into_iter().partition(is_ready);
         self.waiting = later;
-        for (asked, _, answer) in ready {
-            writeln!(self.out, "{}: {answer}", asked + 1).unwrap();
+        for (via, _, response) in ready {
+            writeln!(self.out, "{}: {response}", via + 1).unwrap();
         }
     }
 
-    fn say_roles(&mut self) {
+    fn print_roles(&mut self) {
         for machine in 0..self.machines.len() {
-            let leader = self.core(machine).map(|core| (core.serves(), core.leader()));
-            let place = |id| self.ids.iter().position(|&member| member == id);
+            let leader = self.core(machine).map(|core| (core.is_serving(), core.leader()));
+            let index_of = |id| self.ids.iter().position(|&member| member == id);
             let role = match leader {
                 None => "is down".to_owned(),
                 Some((true, _)) => "leads".to_owned(),
-                Some((false, leader)) => match leader.and_then(place) {
+                Some((false, leader)) => match leader.and_then(index_of) {
                     Some(leader) => format!("follows {}", leader + 1),
                     None => "knows no leader".to_owned(),
                 },
             };
-            if self.said.get(&machine) != Some(&role) {
+            if self.printed_roles.get(&machine) != Some(&role) {
                 writeln!(self.out, "{} {role}", machine + 1).unwrap();
-                self.said.insert(machine, role);
+                self.printed_roles.insert(machine, role);
             }
         }
     }
 
-    fn ask<T>(
+    fn request<T>(
         &mut self,
         number: usize,
-        call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<Answer<T>>,
-        draw: impl FnOnce(T) -> String,
+        call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<Response<T>>,
+        render: impl FnOnce(T) -> String,
     ) {
         let machine = number - 1;
         let now = self.machines[machine].now(self.time);
         let Some(core) = self.core(machine) else { return };
-        let said = match core.ask(now, call) {
-            Ok((answer, after)) if core.may_answer(after, now.monotonic) => {
-                let answer = match answer {
-                    Ok(answer) => draw(answer),
+        let rejection = match core.handle_request(now, call) {
+            Ok((response, after)) if core.may_respond(after, now.monotonic) => {
+                let response = match response {
+                    Ok(response) => render(response),
                     Err(error) => format!("refused: {error}"),
                 };
-                self.waiting.push((machine, after, answer));
+                self.waiting.push((machine, after, response));
                 return self.settle();
             }
             Ok(_) => core.not_leader(),
             Err(error) => error,
         };
-        writeln!(self.out, "{number}: refused: {said}").unwrap();
+        writeln!(self.out, "{number}: refused: {rejection}").unwrap();
         self.settle();
     }
 }
@@ -318,36 +318,36 @@ impl Runner for World {
             }
             Command::Kill(member) => {
                 self.machines[member - 1].kill();
-                self.waiting.retain(|(asked, ..)| *asked != member - 1);
+                self.waiting.retain(|(via, ..)| *via != member - 1);
                 self.settle();
             }
             Command::Start(member) => {
                 self.machines[member - 1].start(self.time, &mut self.rng);
                 self.settle();
             }
-            Command::Tso(member) => self.ask(*member, |s, now| s.tso(now, 1), draw_timestamp),
+            Command::Tso(member) => self.request(*member, |s, now| s.tso(now, 1), format_timestamp),
             Command::Id(member) => {
-                self.ask(*member, |s, _| s.alloc_id(1), |ids| ids.first.to_string());
+                self.request(*member, |s, _| s.alloc_id(1), |ids| ids.first.to_string());
             }
             Command::Bootstrap(member) => {
                 let store = Store { id: StoreId(1), address: "s".into(), ..Store::default() };
                 let begin = |s: &mut Scheduler, _| s.bootstrap(store, Vec::new(), ApiMode::V1);
-                self.ask(*member, begin, |()| "begun".into());
+                self.request(*member, begin, |()| "begun".into());
             }
             Command::Note { member, word } => {
                 let settings = BTreeMap::from([("word".to_owned(), word.clone())]);
-                let draw = |()| format!("\"{word}\" is noted");
-                self.ask(*member, |s, _| Ok(s.put_settings(settings)), draw);
+                let render = |()| format!("\"{word}\" is noted");
+                self.request(*member, |s, _| Ok(s.put_settings(settings)), render);
             }
             Command::Read(member) => {
                 let read = |s: &mut Scheduler, _| {
                     let value = s.settings().get("word").cloned();
-                    Ok(Answer { value, after: s.position() })
+                    Ok(Response { value, after: s.position() })
                 };
-                self.ask(*member, read, |word| format!("the word is {word:?}"));
+                self.request(*member, read, |word| format!("the word is {word:?}"));
             }
             Command::Add(member) => self.add(member - 1),
-            Command::Renew { member, machine } => self.take_in(member - 1, *machine),
+            Command::Renew { member, machine } => self.add_machine(member - 1, *machine),
             Command::Remove { member, other } => {
                 let (now, id) = (self.machines[member - 1].now(self.time), self.ids[other - 1]);
                 let removed = self.core(member - 1).map(|core| core.remove_member(now, id));
@@ -358,17 +358,18 @@ impl Runner for World {
             }
             Command::Transfer { member, to } => {
                 let (now, id) = (self.machines[member - 1].now(self.time), self.ids[to - 1]);
-                let begun = self.core(member - 1).map(|core| core.transfer_leader(now, Some(id)));
-                if let Some(Err(error)) = begun {
+                let result = self.core(member - 1).map(|core| core.transfer_leader(now, Some(id)));
+                if let Some(Err(error)) = result {
                     writeln!(self.out, "{member}: refused: {error}")?;
                 }
                 self.settle();
             }
             Command::Members(member) => {
-                let place = |id: &u64| self.ids.iter().position(|member| member == id).unwrap() + 1;
+                let index_of =
+                    |id: &u64| self.ids.iter().position(|member| member == id).unwrap() + 1;
                 let process = self.machines[member - 1].process.as_ref().unwrap();
-                let voters: Vec<usize> = process.core.voters().iter().map(place).collect();
-                let all: Vec<usize> = process.core.state().members().keys().map(place).collect();
+                let voters: Vec<usize> = process.core.voters().iter().map(index_of).collect();
+                let all: Vec<usize> = process.core.state().members().keys().map(index_of).collect();
                 writeln!(self.out, "members {all:?}, of which {voters:?} vote")?;
             }
         }
@@ -377,7 +378,7 @@ impl Runner for World {
 }
 
 /// Formats a timestamp as the seconds since the start of the script and the logical counter.
-fn draw_timestamp(ts: TimeStamp) -> String {
+fn format_timestamp(ts: TimeStamp) -> String {
     let ms = ts.physical_ms() - BEGIN_MS;
     format!("timestamp {}.{:03} s, {}", ms / 1000, ms % 1000, ts.logical())
 }
@@ -388,7 +389,11 @@ fn golden_scripts() {
     for script in fs::read_dir("tests/golden/group").unwrap() {
         let path = script.unwrap().path();
         let text = fs::read_to_string(&path).unwrap();
-        assert!(text.starts_with("# "), "{} must start with a comment that states the tested property", path.display());
+        assert!(
+            text.starts_with("# "),
+            "{} must start with a comment that states the tested property",
+            path.display()
+        );
         println!("{}", path.display());
         goldenscript::run(&mut World::new(1), &path).unwrap();
         scripts += 1;

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use runtime::Rng;
 use scheduler::{
-    Answer, ClusterConfig, Error, Now, Record, RegionInfo, Result, Scheduler, Store, StoreFilter,
+    ClusterConfig, Error, Now, Record, RegionInfo, Response, Result, Scheduler, Store, StoreFilter,
     StoreState, StoreStats,
 };
 use types::{
@@ -18,14 +18,14 @@ use types::{
 
 #[test]
 fn random_requests_match_the_model() {
-    let mut refused = BTreeMap::new();
+    let mut errors = BTreeMap::new();
     for seed in 0..300 {
         let mut pair = Pair::new(seed);
         for _ in 0..150 {
-            pair.request(&mut refused);
+            pair.request(&mut errors);
         }
     }
-    println!("{refused:?}");
+    println!("{errors:?}");
     for kind in [
         "NotBootstrapped",
         "AlreadyBootstrapped",
@@ -34,11 +34,11 @@ fn random_requests_match_the_model() {
         "AddressTaken",
     ] {
         assert!(
-            refused.get(kind).is_some_and(|&count| count > 20),
-            "too few {kind} errors occurred: {refused:?}"
+            errors.get(kind).is_some_and(|&count| count > 20),
+            "too few {kind} errors occurred: {errors:?}"
         );
     }
-    assert!(refused["StaleRegion"] > 500 && refused["Invalid"] > 100);
+    assert!(errors["StaleRegion"] > 500 && errors["Invalid"] > 100);
 }
 
 /// The scheduler under test and its reference model.
@@ -65,7 +65,7 @@ struct Model {
     timestamp: TimeStamp,
 }
 
-const REFUSED: &str = "refused";
+const REJECTED: &str = "refused";
 
 fn name(error: &Error) -> &'static str {
     match error {
@@ -97,7 +97,7 @@ impl Pair {
         }
     }
 
-    fn request(&mut self, refused: &mut BTreeMap<&'static str, u64>) {
+    fn request(&mut self, errors: &mut BTreeMap<&'static str, u64>) {
         let passed = self.rng.range(0..500);
         self.now = Now {
             monotonic: self.now.monotonic + Duration::from_millis(passed),
@@ -112,14 +112,14 @@ impl Pair {
             11 => self.key_mode(),
             12 => self.gc_safe_point(),
             13 => self.service_safe_point(),
-            14 => self.numbers(),
+            14 => self.allocate_ids_and_timestamps(),
             _ => self.restart(),
         };
         let text = |result: Result<String, &'static str>| {
-            result.unwrap_or_else(|kind| format!("{REFUSED}: {kind}"))
+            result.unwrap_or_else(|kind| format!("{REJECTED}: {kind}"))
         };
         if let Err(kind) = &actual {
-            *refused.entry(*kind).or_default() += 1;
+            *errors.entry(*kind).or_default() += 1;
         }
         assert_eq!(text(actual), text(expected));
         let records = self.scheduler.take_outbox();
@@ -147,7 +147,7 @@ impl Pair {
                 Ok(String::new())
             }
         };
-        (shown(actual), expected)
+        (format_result(actual), expected)
     }
 
     fn random_store(&mut self) -> Store {
@@ -186,7 +186,7 @@ impl Pair {
                 Ok(String::new())
             }
         };
-        (shown(actual), expected)
+        (format_result(actual), expected)
     }
 
     fn store_heartbeat(&mut self) -> Outcome {
@@ -202,18 +202,18 @@ impl Pair {
             let info = self.scheduler.get_store(StoreId(id)).unwrap().value;
             assert_eq!((info.stats, info.last_heartbeat), (Some(stats), Some(self.now)));
         }
-        (shown(actual), expected)
+        (format_result(actual), expected)
     }
 
     fn region_heartbeat(&mut self) -> Outcome {
         let report = self.random_report();
         let actual = self.scheduler.region_heartbeat(report.clone());
-        let actual = actual.map(|Answer { value, after }| {
+        let actual = actual.map(|Response { value, after }| {
             assert_eq!(value, None, "no operator should exist without a tick");
-            Answer { value: (), after }
+            Response { value: (), after }
         });
         let expected = self.model.region_heartbeat(report).map(|()| String::new());
-        (shown(actual), expected)
+        (format_result(actual), expected)
     }
 
     fn random_report(&mut self) -> RegionInfo {
@@ -259,21 +259,22 @@ impl Pair {
                 Ok(String::new())
             }
         };
-        (shown(actual), expected)
+        (format_result(actual), expected)
     }
 
     fn key_mode(&mut self) -> Outcome {
         let mode = if self.rng.chance(0.5) { KeyMode::Raw } else { KeyMode::Txn };
         let actual = self.scheduler.latch_key_mode(mode);
         // The test's region boundaries are single letters, which are not valid transactional keys.
-        let is_cut = self.model.regions.iter().any(|info| !info.region.range.start.is_empty());
-        let first = if is_cut { KeyMode::Raw } else { mode };
+        let has_raw_bounds =
+            self.model.regions.iter().any(|info| !info.region.range.start.is_empty());
+        let first = if has_raw_bounds { KeyMode::Raw } else { mode };
         let expected = if self.model.bootstrapped {
             Ok(format!("{:?}", self.model.key_mode.get_or_insert(first)))
         } else {
             Err("NotBootstrapped")
         };
-        (shown(actual), expected)
+        (format_result(actual), expected)
     }
 
     fn gc_safe_point(&mut self) -> Outcome {
@@ -286,7 +287,7 @@ impl Pair {
         } else {
             Err("NotBootstrapped")
         };
-        (shown(actual), expected)
+        (format_result(actual), expected)
     }
 
     fn service_safe_point(&mut self) -> Outcome {
@@ -299,10 +300,10 @@ impl Pair {
         // The wall clock never jumps in this test, so TSO time equals wall-clock time.
         let seconds = self.now.wall_ms / 1000;
         let expected = self.model.service_safe_point(service, ttl, safe_point, seconds);
-        (shown(actual), expected)
+        (format_result(actual), expected)
     }
 
-    fn numbers(&mut self) -> Outcome {
+    fn allocate_ids_and_timestamps(&mut self) -> Outcome {
         let count = self.rng.range(0..600) as u32;
         let batch = self.scheduler.alloc_id(count).unwrap().value;
         assert!(
@@ -321,10 +322,10 @@ impl Pair {
     }
 
     fn restart(&mut self) -> Outcome {
-        let again = Scheduler::recover(self.stored.clone(), self.scheduler.position()).unwrap();
-        assert_eq!(again.snapshot(), self.scheduler.snapshot());
-        assert_eq!(again.position(), self.scheduler.position());
-        self.scheduler = again;
+        let restarted = Scheduler::recover(self.stored.clone(), self.scheduler.position()).unwrap();
+        assert_eq!(restarted.snapshot(), self.scheduler.snapshot());
+        assert_eq!(restarted.position(), self.scheduler.position());
+        self.scheduler = restarted;
         if self.rng.chance(0.5) {
             self.stored = self.scheduler.snapshot();
         }
@@ -481,12 +482,12 @@ impl Model {
             self.services.push((service.to_vec(), safe_point, last));
         }
         let (service, safe_point, last) = smallest(&self.services);
-        let answer = scheduler::ServiceSafePoint {
+        let response = scheduler::ServiceSafePoint {
             service: service.into(),
             safe_point: TimeStamp(safe_point),
             ttl_seconds: (last - seconds) as i64,
         };
-        Ok(format!("{answer:?}"))
+        Ok(format!("{response:?}"))
     }
 }
 
@@ -499,11 +500,11 @@ fn peer(id: u64, store: u64) -> Peer {
 }
 
 /// Formats a response for comparison. A `()` value becomes an empty string.
-fn shown<T: std::fmt::Debug>(answer: Result<Answer<T>>) -> Expected {
-    match answer {
-        Ok(answer) => {
-            Ok(Some(format!("{:?}", answer.value)).filter(|text| text != "()").unwrap_or_default())
-        }
+fn format_result<T: std::fmt::Debug>(response: Result<Response<T>>) -> Expected {
+    match response {
+        Ok(response) => Ok(Some(format!("{:?}", response.value))
+            .filter(|text| text != "()")
+            .unwrap_or_default()),
         Err(error) => Err(name(&error)),
     }
 }

@@ -14,17 +14,20 @@
 //! The scheduler only runs when a script tells it to. `check` and `balance` print one decision
 //! without changing anything, and `run` advances time with the scheduling loop running.
 
-mod board;
-mod draw;
+mod harness;
+mod notation;
 
 use std::{error::Error, fmt::Write as _, fs, path::Path, time::Duration};
 
 use goldenscript::{Context, Runner};
-use scheduler::{ChangeStyle, ClusterConfig, RegionInfo, Store, StoreFilter, testing::Question};
+use scheduler::{ChangeStyle, ClusterConfig, RegionInfo, Store, StoreFilter, testing::Decision};
 use types::{KeyRange, Region, RegionEpoch, RegionId, StoreId};
 
-use board::Board;
-use draw::{draw_change, draw_info, draw_operator, draw_region, parse_change, parse_peers};
+use harness::Harness;
+use notation::{
+    format_change, format_operator, format_operator_status, format_region, parse_change,
+    parse_peers,
+};
 
 /// The commands available in the scripts.
 #[derive(goldenscript::Command)]
@@ -179,7 +182,7 @@ enum Command {
 
 type Fallible<T> = Result<T, Box<dyn Error>>;
 
-impl Runner for Board {
+impl Runner for Harness {
     type Command = Command;
 
     fn run(&mut self, command: &Command, _: &Context) -> Fallible<String> {
@@ -191,7 +194,7 @@ impl Runner for Board {
     }
 }
 
-impl Board {
+impl Harness {
     fn execute(&mut self, command: &Command) -> Fallible<String> {
         let mut out = String::new();
         match command {
@@ -216,8 +219,8 @@ impl Board {
                 version,
                 labels,
             } => {
-                let says_who_it_is = address.is_some() || version.is_some() || labels.is_some();
-                if says_who_it_is || !self.stores.contains_key(id) {
+                let has_metadata = address.is_some() || version.is_some() || labels.is_some();
+                if has_metadata || !self.stores.contains_key(id) {
                     let store = self.store(*id);
                     let address = address.clone().unwrap_or(store.address);
                     let version = version.clone().unwrap_or_default();
@@ -240,7 +243,7 @@ impl Board {
                 stats.receiving_snapshots = receiving.unwrap_or(stats.receiving_snapshots);
                 stats.region_count = regions.unwrap_or(stats.region_count);
                 if weight.is_some() || leaders.is_some() {
-                    let held = self.pretended.entry(StoreId(*id)).or_default();
+                    let held = self.load_overrides.entry(StoreId(*id)).or_default();
                     held.weight = weight.map_or(held.weight, |weight| weight << 20);
                     held.leaders = leaders.unwrap_or(held.leaders);
                 }
@@ -254,7 +257,8 @@ impl Board {
                 };
                 let pending = pending.split_whitespace().map(on).collect::<Fallible<_>>()?;
                 let down_peer = |text: &str| -> Fallible<_> {
-                    let (store, seconds) = text.split_once(':').ok_or("invalid down peer: expected STORE:SECONDS")?;
+                    let (store, seconds) =
+                        text.split_once(':').ok_or("invalid down peer: expected STORE:SECONDS")?;
                     Ok((on(store)?, seconds.parse()?))
                 };
                 let down = down.split_whitespace().map(down_peer).collect::<Fallible<_>>()?;
@@ -314,25 +318,27 @@ impl Board {
             Command::Pass(seconds) => self.pass(*seconds),
             Command::Run(seconds) => out = self.run_for(Duration::from_secs_f64(*seconds)),
             Command::Check(Some(id)) => {
-                out = draw_operator(self.decide(Question::Replicas(RegionId(*id))).as_ref());
+                out = format_operator(self.decide(Decision::Replicas(RegionId(*id))).as_ref());
             }
             Command::Check(None) => {
                 let ids: Vec<u64> = self.regions.keys().copied().collect();
                 for id in ids {
                     let decision =
-                        draw_operator(self.decide(Question::Replicas(RegionId(id))).as_ref());
+                        format_operator(self.decide(Decision::Replicas(RegionId(id))).as_ref());
                     writeln!(out, "region {id}: {decision}")?;
                 }
             }
             Command::Balance(what) => {
-                let question = match what.as_str() {
-                    "region" => Question::BalanceRegion,
-                    "leader" => Question::BalanceLeader,
+                let decision_kind = match what.as_str() {
+                    "region" => Decision::BalanceRegion,
+                    "leader" => Decision::BalanceLeader,
                     other => return Err(format!("unknown balancer: {other}").into()),
                 };
-                out = match self.decide(question) {
-                    Some(plan) => format!("region {}: {}", plan.region, draw_operator(Some(&plan))),
-                    None => draw_operator(None),
+                out = match self.decide(decision_kind) {
+                    Some(plan) => {
+                        format!("region {}: {}", plan.region, format_operator(Some(&plan)))
+                    }
+                    None => format_operator(None),
                 };
             }
             Command::Filters => out = self.filters(),
@@ -341,8 +347,8 @@ impl Board {
                 out = self.report(info);
             }
             Command::Do(id) => {
-                let order = self.orders.get(id).ok_or("no step was sent to this region")?.clone();
-                out = self.execute_order(*id, &order);
+                let step = self.steps.get(id).ok_or("no step was sent to this region")?.clone();
+                out = self.execute_step(*id, &step);
             }
             Command::DoAll => out = self.do_all(),
             Command::Mute(id) => {
@@ -353,33 +359,37 @@ impl Board {
                 info.pending_peers.clear();
                 out = self.report(info);
             }
-            Command::HangUp(id) => self.scheduler.store_hung_up(StoreId(*id)),
+            Command::HangUp(id) => self.scheduler.store_stream_closed(StoreId(*id)),
             Command::Operator(id) => {
                 out = match self.scheduler.operator(RegionId(*id)) {
-                    Ok(answer) => draw_info(&answer.value),
+                    Ok(response) => format_operator_status(&response.value),
                     Err(error) => format!("refused: {error}"),
                 };
             }
             Command::Operators => {
                 for info in self.scheduler.operators().value {
-                    writeln!(out, "region {}: {}", info.region, draw_info(&info))?;
+                    writeln!(out, "region {}: {}", info.region, format_operator_status(&info))?;
                 }
             }
             Command::Admin { region, add, remove, promote, to, transfer, split } => {
                 let change = parse_change([add, remove, promote, to, transfer, split])?;
-                let drawn = draw_change(&change);
+                let description = format_change(&change);
                 out = match self.scheduler.add_operator(RegionId(*region), change) {
-                    Ok(_) => format!("{drawn}: ok\n{}", self.take_orders()),
-                    Err(error) => format!("{drawn}: refused: {error}"),
+                    Ok(_) => format!("{description}: ok\n{}", self.take_steps()),
+                    Err(error) => format!("{description}: refused: {error}"),
                 };
             }
-            Command::RemoveStore(id) => out = shown(self.scheduler.remove_store(StoreId(*id))),
-            Command::RestoreStore(id) => out = shown(self.scheduler.restore_store(StoreId(*id))),
+            Command::RemoveStore(id) => {
+                out = format_result(self.scheduler.remove_store(StoreId(*id)))
+            }
+            Command::RestoreStore(id) => {
+                out = format_result(self.scheduler.restore_store(StoreId(*id)))
+            }
             Command::Obstacle(id) => {
-                out = self.scheduler.removal_obstacle(StoreId(*id)).unwrap_or("nothing".into());
+                out = self.scheduler.decommission_blocker(StoreId(*id)).unwrap_or("nothing".into());
             }
             Command::Forget => {
-                let gone = self.scheduler.forget_tombstones()?.value;
+                let gone = self.scheduler.purge_tombstones()?.value;
                 out = format!("forgotten: {gone:?}");
             }
             Command::ListStores => {
@@ -397,20 +407,20 @@ impl Board {
             }
             Command::ListRegions => {
                 for info in self.scheduler.scan_regions(&KeyRange::all(), 0)?.value {
-                    writeln!(out, "{}", draw_region(&info))?;
+                    writeln!(out, "{}", format_region(&info))?;
                 }
             }
             Command::OldestVersion => {
                 out = self.scheduler.oldest_version()?.value.unwrap_or("unknown".to_owned());
             }
             Command::AskSplit { region, count, epoch } => {
-                let mut asking = self.regions[region].region.clone();
+                let mut parent = self.regions[region].region.clone();
                 if let Some(epoch) = epoch {
-                    asking.epoch = parse_epoch(epoch)?;
+                    parent.epoch = parse_epoch(epoch)?;
                 }
-                match self.scheduler.ask_batch_split(&asking, count.unwrap_or(1)) {
-                    Ok(answer) => {
-                        for ids in answer.value {
+                match self.scheduler.ask_batch_split(&parent, count.unwrap_or(1)) {
+                    Ok(response) => {
+                        for ids in response.value {
                             let peers: Vec<u64> = ids.peers.iter().map(|peer| peer.0).collect();
                             writeln!(out, "region {} with peers {peers:?}", ids.region)?;
                         }
@@ -420,13 +430,14 @@ impl Board {
             }
             Command::ReportSplit { regions, version } => {
                 let regions = regions.iter().map(|text| -> Fallible<Region> {
-                    let (id, keys) = text.split_once(':').ok_or("invalid region: expected ID:KEYS")?;
+                    let (id, keys) =
+                        text.split_once(':').ok_or("invalid region: expected ID:KEYS")?;
                     let (peers, _) = parse_peers(id.parse()?, "1 2 3")?;
                     let epoch = RegionEpoch { conf_ver: 1, version: version.unwrap_or(2) };
                     Ok(Region { id: RegionId(id.parse()?), range: parse_range(keys), epoch, peers })
                 });
                 let regions = regions.collect::<Fallible<_>>()?;
-                out = shown(self.scheduler.report_batch_split(regions));
+                out = format_result(self.scheduler.report_batch_split(regions));
             }
             Command::Restart => self.restart(),
         }
@@ -434,15 +445,16 @@ impl Board {
     }
 }
 
-fn shown<T>(answer: scheduler::Result<T>) -> String {
-    match answer {
+fn format_result<T>(response: scheduler::Result<T>) -> String {
+    match response {
         Ok(_) => "ok".into(),
         Err(error) => format!("refused: {error}"),
     }
 }
 
 fn parse_epoch(text: &str) -> Fallible<RegionEpoch> {
-    let (conf_ver, version) = text.split_once('/').ok_or("invalid epoch: expected CONF_VER/VERSION")?;
+    let (conf_ver, version) =
+        text.split_once('/').ok_or("invalid epoch: expected CONF_VER/VERSION")?;
     Ok(RegionEpoch { conf_ver: conf_ver.parse()?, version: version.parse()? })
 }
 
@@ -456,16 +468,20 @@ fn parse_range(text: &str) -> KeyRange {
 fn golden_scripts() {
     let root = Path::new("tests/golden/placement");
     let mut scripts = Vec::new();
-    for folder in fs::read_dir(root).unwrap() {
-        let folder = fs::read_dir(folder.unwrap().path()).unwrap();
-        scripts.extend(folder.map(|script| script.unwrap().path()));
+    for dir in fs::read_dir(root).unwrap() {
+        let dir = fs::read_dir(dir.unwrap().path()).unwrap();
+        scripts.extend(dir.map(|script| script.unwrap().path()));
     }
     scripts.sort();
     assert!(scripts.len() >= 40, "only {} scripts were found", scripts.len());
     for path in scripts {
         let text = fs::read_to_string(&path).unwrap();
-        assert!(text.starts_with("# "), "{} must start with a comment that states the tested property", path.display());
+        assert!(
+            text.starts_with("# "),
+            "{} must start with a comment that states the tested property",
+            path.display()
+        );
         println!("{}", path.display());
-        goldenscript::run(&mut Board::new(), &path).unwrap();
+        goldenscript::run(&mut Harness::new(), &path).unwrap();
     }
 }

@@ -22,7 +22,7 @@ use scheduler::{
     Change, ChangeStyle, ClusterConfig, Error, Instruction, Now, OperatorInfo, Options, RegionInfo,
     ScheduleConfig, Scheduler, SchedulerHandle, Step, Store, StoreFilter, StoreRegions, StoreState,
     StoreStats,
-    testing::{self, Pretended, Question},
+    testing::{self, Decision, LoadOverride},
 };
 use types::{
     ApiMode, ClusterId, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId,
@@ -68,43 +68,43 @@ fn regions(n: u64, np: u64) -> Vec<RegionInfo> {
 }
 
 fn heartbeat(scheduler: &mut Scheduler, region: &RegionInfo) {
-    let answer = scheduler.region_heartbeat(region.clone()).unwrap();
-    assert_eq!(answer.value, None, "no operator step was expected");
+    let response = scheduler.region_heartbeat(region.clone()).unwrap();
+    assert_eq!(response.value, None, "no operator step was expected");
 }
 
-fn refused(scheduler: &mut Scheduler, region: &RegionInfo) {
-    let refused = scheduler.region_heartbeat(region.clone()).unwrap_err();
-    assert!(matches!(refused, Error::StaleRegion { .. }), "{refused}");
+fn assert_stale(scheduler: &mut Scheduler, region: &RegionInfo) {
+    let error = scheduler.region_heartbeat(region.clone()).unwrap_err();
+    assert!(matches!(error, Error::StaleRegion { .. }), "{error}");
 }
 
 /// Checks that the region cache contains exactly `regions`, by id, by key and in the per-store
 /// counts.
 fn check(scheduler: &Scheduler, regions: &[RegionInfo]) {
     assert_eq!(scheduler.region_count().unwrap().value, regions.len());
-    let mut held: BTreeMap<StoreId, StoreRegions> = BTreeMap::new();
+    let mut counts: BTreeMap<StoreId, StoreRegions> = BTreeMap::new();
     for region in regions {
         let by_id = scheduler.get_region_by_id(region.region.id).unwrap().value.unwrap();
         let by_key = scheduler.get_region(&region.region.range.start).unwrap().value.unwrap();
         assert_eq!((&*by_id, &*by_key), (region, region));
         let mut on = |peer: &Peer, change: &dyn Fn(&mut StoreRegions)| {
-            change(held.entry(peer.store_id).or_default());
+            change(counts.entry(peer.store_id).or_default());
         };
         for peer in &region.region.peers {
-            on(peer, &|held| {
-                held.regions += 1;
-                held.region_bytes += region.approximate_size;
+            on(peer, &|counts| {
+                counts.regions += 1;
+                counts.region_bytes += region.approximate_size;
             });
         }
         if let Some(leader) = &region.leader {
-            on(leader, &|held| {
-                held.leaders += 1;
-                held.leader_bytes += region.approximate_size;
+            on(leader, &|counts| {
+                counts.leaders += 1;
+                counts.leader_bytes += region.approximate_size;
             });
         }
-        region.pending_peers.iter().for_each(|peer| on(peer, &|held| held.pending += 1));
+        region.pending_peers.iter().for_each(|peer| on(peer, &|counts| counts.pending += 1));
     }
     for info in scheduler.all_stores(StoreFilter::All).unwrap().value {
-        let expected = held.get(&info.store.id).copied().unwrap_or_default();
+        let expected = counts.get(&info.store.id).copied().unwrap_or_default();
         assert_eq!(info.regions, expected, "store {}", info.store.id);
     }
 }
@@ -132,7 +132,7 @@ fn stale_regions(change: impl Fn(&mut RegionInfo)) {
         heartbeat(&mut scheduler, &regions[i]);
         let mut stale = regions[i].clone();
         change(&mut stale);
-        refused(&mut scheduler, &stale);
+        assert_stale(&mut scheduler, &stale);
         check(&scheduler, &regions[..=i]);
     }
 }
@@ -360,7 +360,7 @@ fn merge(regions: &[RegionInfo]) -> Vec<RegionInfo> {
 }
 
 /// Sends a heartbeat for each region and checks that the cache ends up with exactly those regions.
-fn all_report(scheduler: &mut Scheduler, regions: &[RegionInfo]) {
+fn heartbeat_all(scheduler: &mut Scheduler, regions: &[RegionInfo]) {
     for region in regions {
         heartbeat(scheduler, region);
         let found = scheduler.get_region(&region.region.range.start).unwrap().value;
@@ -380,15 +380,15 @@ fn test_region_split_and_merge_3c() {
         peers: vec![peer(1, 1)],
     };
     let mut regions = vec![RegionInfo { region, ..RegionInfo::default() }];
-    all_report(&mut scheduler, &regions);
+    heartbeat_all(&mut scheduler, &regions);
     for _ in 0..LEVELS {
         regions = split(&regions, &mut next_id);
-        all_report(&mut scheduler, &regions);
+        heartbeat_all(&mut scheduler, &regions);
     }
     assert_eq!(regions.len(), 1 << LEVELS);
     for _ in 0..LEVELS {
         regions = merge(&regions);
-        all_report(&mut scheduler, &regions);
+        heartbeat_all(&mut scheduler, &regions);
     }
     assert_eq!(regions.len(), 1);
     for i in 1..=2 * LEVELS {
@@ -396,7 +396,7 @@ fn test_region_split_and_merge_3c() {
             0 => merge(&regions),
             _ => split(&regions, &mut next_id),
         };
-        all_report(&mut scheduler, &regions);
+        heartbeat_all(&mut scheduler, &regions);
     }
 }
 
@@ -423,11 +423,11 @@ fn test_concurrent_handle_region_3c() {
         .collect();
     handle
         .run_blocking(|scheduler, _| {
-            let answer = scheduler.bootstrap(store(1), Vec::new(), ApiMode::V1)?;
+            let response = scheduler.bootstrap(store(1), Vec::new(), ApiMode::V1)?;
             for id in 2..=3 {
                 let _ = scheduler.put_store(store(id))?;
             }
-            Ok(answer)
+            Ok(response)
         })
         .unwrap();
     let all = |regions: &[RegionInfo]| -> u64 {
@@ -459,10 +459,9 @@ fn test_concurrent_handle_region_3c() {
         })
         .unwrap();
     assert_eq!(all(&regions), 1);
-    let order =
-        handle.run_blocking(|s, _| s.region_heartbeat(regions[0].clone())).unwrap().unwrap();
-    assert_eq!((order.leader.store_id, order.region), (StoreId(1), RegionId(1)));
-    assert!(matches!(order.instruction, Instruction::TransferLeader { .. }));
+    let step = handle.run_blocking(|s, _| s.region_heartbeat(regions[0].clone())).unwrap().unwrap();
+    assert_eq!((step.leader.store_id, step.region), (StoreId(1), RegionId(1)));
+    assert!(matches!(step.instruction, Instruction::TransferLeader { .. }));
     assert_eq!(handle.run_blocking(|s, _| s.region_count()).unwrap(), 1000);
 }
 
@@ -471,7 +470,7 @@ fn test_concurrent_handle_region_3c() {
 struct Mock {
     scheduler: Scheduler,
     now: Duration,
-    held: BTreeMap<StoreId, Pretended>,
+    held: BTreeMap<StoreId, LoadOverride>,
     silent: Vec<u64>,
 }
 
@@ -498,7 +497,7 @@ impl Mock {
     }
 
     fn update_region_count(&mut self, id: u64, regions: u64) {
-        self.held.insert(StoreId(id), Pretended { weight: 10 * MIB * regions, leaders: 0 });
+        self.held.insert(StoreId(id), LoadOverride { weight: 10 * MIB * regions, leaders: 0 });
     }
 
     fn heartbeats(&mut self) {
@@ -538,7 +537,7 @@ impl Mock {
 
     fn schedule(&self) -> Option<OperatorInfo> {
         let mut rng = Rng::new(1);
-        testing::decide(&self.scheduler, Question::BalanceRegion, &self.held, &mut rng)
+        testing::decide(&self.scheduler, Decision::BalanceRegion, &self.held, &mut rng)
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use scheduler::{Answer, Error, Now, RegionInfo, Result, Scheduler, Store, StoreState};
+use scheduler::{Error, Now, RegionInfo, Response, Result, Scheduler, Store, StoreState};
 use types::{
     ApiMode, ClusterId, KeyMode, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId,
     Seen, StoreId, TimeStamp, limits,
@@ -37,68 +37,76 @@ fn restarted(stores: u64) -> (Scheduler, Now) {
     let (records, position) = (scheduler.snapshot(), scheduler.position());
     let mut scheduler = Scheduler::recover(records, position).unwrap();
     let now = Now { monotonic: SECOND, wall_ms: 100 * HOUR_MS };
-    scheduler.learn_from_stores(now);
+    scheduler.start_id_tso_recovery(now);
     (scheduler, now)
 }
 
-fn hears(scheduler: &mut Scheduler, now: Now, store: u64, seen: Seen) {
-    let _ = scheduler.store_has_seen(now, StoreId(store), seen).unwrap();
+fn send_seen(scheduler: &mut Scheduler, now: Now, store: u64, seen: Seen) {
+    let _ = scheduler.report_seen(now, StoreId(store), seen).unwrap();
 }
 
 fn next_id(scheduler: &mut Scheduler) -> Option<u64> {
     match scheduler.alloc_id(1) {
-        Ok(Answer { value, .. }) => Some(value.first),
-        Err(Error::Learning { .. }) => None,
+        Ok(Response { value, .. }) => Some(value.first),
+        Err(Error::Recovering { .. }) => None,
         Err(other) => panic!("{other}"),
     }
 }
 
 #[test]
-fn ids_and_timestamps_wait_for_every_store_and_nothing_else_does() {
+fn only_allocation_waits_for_all_stores_to_report() {
     let (mut scheduler, now) = restarted(3);
     for id in [1, 2] {
-        hears(&mut scheduler, now, id, Seen { id: 500, ..Seen::default() });
+        send_seen(&mut scheduler, now, id, Seen { id: 500, ..Seen::default() });
         assert_eq!(next_id(&mut scheduler), None);
-        assert!(matches!(scheduler.tso(now, 1), Err(Error::Learning { .. })));
+        assert!(matches!(scheduler.tso(now, 1), Err(Error::Recovering { .. })));
         assert!(matches!(
             scheduler.ask_batch_split(&region(1, 10), 1),
-            Err(Error::Learning { .. })
+            Err(Error::Recovering { .. })
         ));
         assert_eq!(scheduler.get_region(b"k").unwrap().value.unwrap().region, region(1, 10));
     }
-    hears(&mut scheduler, now, 3, Seen::default());
-    assert_eq!(next_id(&mut scheduler), Some(1001), "a current log should resume right after its id window");
+    send_seen(&mut scheduler, now, 3, Seen::default());
+    assert_eq!(
+        next_id(&mut scheduler),
+        Some(1001),
+        "a current log should resume right after its id window"
+    );
     assert_eq!(scheduler.tso(now, 1).unwrap().value.physical_ms(), now.wall_ms);
-    assert_eq!(scheduler.take_lesson(), None);
+    assert_eq!(scheduler.take_recovery_outcome(), None);
 }
 
 #[test]
-fn silent_stores_are_waited_for_and_not_for_ever() {
+fn recovery_times_out_on_unreachable_stores() {
     let (mut scheduler, now) = restarted(3);
-    hears(&mut scheduler, now, 1, Seen { id: 500, ..Seen::default() });
+    send_seen(&mut scheduler, now, 1, Seen { id: 500, ..Seen::default() });
     let later = |seconds| Now { monotonic: now.monotonic + seconds * SECOND, ..now };
     scheduler.tick(later(9));
     assert_eq!(next_id(&mut scheduler), None);
     scheduler.tick(later(10));
-    assert_eq!(next_id(&mut scheduler), Some(1_001_001), "ids should skip ahead from the end of the logged window");
-    let lesson = scheduler.take_lesson().unwrap();
-    assert_eq!((lesson.was_behind, lesson.silent), (false, vec![StoreId(2), StoreId(3)]));
+    assert_eq!(
+        next_id(&mut scheduler),
+        Some(1_001_001),
+        "ids should skip ahead from the end of the logged window"
+    );
+    let outcome = scheduler.take_recovery_outcome().unwrap();
+    assert_eq!((outcome.was_behind, outcome.unreported), (false, vec![StoreId(2), StoreId(3)]));
     // A store reports a higher id after recovery has finished.
-    hears(&mut scheduler, later(60), 3, Seen { id: 7_000_000, ..Seen::default() });
+    send_seen(&mut scheduler, later(60), 3, Seen { id: 7_000_000, ..Seen::default() });
     assert_eq!(next_id(&mut scheduler), Some(8_000_000));
-    assert!(scheduler.take_lesson().unwrap().was_behind);
+    assert!(scheduler.take_recovery_outcome().unwrap().was_behind);
 }
 
 #[test]
-fn a_new_cluster_waits_for_nobody() {
+fn new_cluster_skips_recovery() {
     let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
-    scheduler.learn_from_stores(Now::default());
+    scheduler.start_id_tso_recovery(Now::default());
     assert_eq!(next_id(&mut scheduler), Some(1));
 }
 
 /// Stores running the first release do not report high-water marks.
 #[test]
-fn reports_of_regions_teach_their_ids() {
+fn ids_are_recovered_from_region_heartbeats() {
     let (mut scheduler, now) = restarted(1);
     let report = |id, peer, version| {
         let mut region = region(id, peer);
@@ -107,62 +115,69 @@ fn reports_of_regions_teach_their_ids() {
     };
     let _ = scheduler.region_heartbeat(report(1, 4444, 5)).unwrap();
     assert_eq!(next_id(&mut scheduler), None);
-    scheduler.tick(Now { monotonic: now.monotonic + limits::LEARNING_MAX, ..now });
+    scheduler.tick(Now { monotonic: now.monotonic + limits::ID_RECOVERY_TIMEOUT, ..now });
     assert_eq!(next_id(&mut scheduler), Some(1_004_444));
     let _ = scheduler.region_heartbeat(report(6_000_000, 4444, 6)).unwrap();
-    assert_eq!(next_id(&mut scheduler), Some(7_000_000), "a heartbeat after recovery should also advance the allocator");
+    assert_eq!(
+        next_id(&mut scheduler),
+        Some(7_000_000),
+        "a heartbeat after recovery should also advance the allocator"
+    );
 }
 
 #[test]
-fn safe_points_and_the_kind_of_data_do_not_go_back() -> Result<()> {
+fn safe_point_and_key_mode_are_recovered_from_stores() -> Result<()> {
     let (mut scheduler, now) = restarted(1);
     let safe_point = TimeStamp::compose(now.wall_ms - 5000, 0);
     let key_mode = Some(KeyMode::Txn);
-    hears(&mut scheduler, now, 1, Seen { safe_point, key_mode, ..Seen::default() });
+    send_seen(&mut scheduler, now, 1, Seen { safe_point, key_mode, ..Seen::default() });
     assert_eq!(scheduler.gc_safe_point()?.value, safe_point);
     assert_eq!(scheduler.latch_key_mode(KeyMode::Raw)?.value, KeyMode::Txn);
     // A backup's service safe point below the recovered GC safe point is ignored.
-    let wish = TimeStamp(safe_point.0 - 1);
-    let smallest = scheduler.update_service_safe_point(now, b"backup", 60, wish)?.value;
+    let requested = TimeStamp(safe_point.0 - 1);
+    let smallest = scheduler.update_service_safe_point(now, b"backup", 60, requested)?.value;
     assert_eq!((&smallest.service[..], smallest.safe_point), (&b"gc_worker"[..], safe_point));
     Ok(())
 }
 
 #[test]
-fn what_nobody_can_have_seen_is_refused() {
+fn implausibly_high_values_are_rejected() {
     let (mut scheduler, now) = restarted(1);
     for seen in [
         Seen { id: u64::MAX, ..Seen::default() },
         Seen { timestamp_bound: TimeStamp::MAX, ..Seen::default() },
         Seen { safe_point: TimeStamp::MAX, ..Seen::default() },
     ] {
-        let refused = scheduler.store_has_seen(now, StoreId(1), seen);
-        assert!(matches!(refused, Err(Error::Invalid { .. })), "{refused:?}");
+        let result = scheduler.report_seen(now, StoreId(1), seen);
+        assert!(matches!(result, Err(Error::Invalid { .. })), "{result:?}");
     }
     assert_eq!(scheduler.gc_safe_point().unwrap().value, TimeStamp::ZERO);
 }
 
 #[test]
-fn a_copy_that_is_younger_than_its_window_repeats_no_timestamp() {
+fn backup_restored_within_its_window_repeats_no_timestamp() {
     let (mut scheduler, now) = restarted(1);
-    hears(&mut scheduler, now, 1, Seen::default());
+    send_seen(&mut scheduler, now, 1, Seen::default());
     let _ = scheduler.tso(now, 1).unwrap();
     let (copy, position) = (scheduler.snapshot(), scheduler.position());
     let start_copy = |timestamp_bound| {
         let mut scheduler = Scheduler::recover(copy.clone(), position).unwrap();
-        scheduler.learn_from_stores(now);
-        hears(&mut scheduler, now, 1, Seen { timestamp_bound, ..Seen::default() });
+        scheduler.start_id_tso_recovery(now);
+        send_seen(&mut scheduler, now, 1, Seen { timestamp_bound, ..Seen::default() });
         scheduler.tso(now, 1).unwrap().value
     };
     let last = start_copy(TimeStamp::ZERO);
-    assert!(last < start_copy(last), "restoring the same backup twice should not repeat a timestamp");
+    assert!(
+        last < start_copy(last),
+        "restoring the same backup twice should not repeat a timestamp"
+    );
 }
 
 #[test]
-fn stores_that_are_gone_for_good_are_not_waited_for() {
+fn recovery_does_not_wait_for_tombstone_stores() {
     let (mut scheduler, now) = restarted(1);
-    let gone = Store { state: StoreState::Tombstone, ..store(2) };
-    let _ = scheduler.put_store(gone).unwrap();
-    hears(&mut scheduler, now, 1, Seen::default());
+    let tombstone = Store { state: StoreState::Tombstone, ..store(2) };
+    let _ = scheduler.put_store(tombstone).unwrap();
+    send_seen(&mut scheduler, now, 1, Seen::default());
     assert!(next_id(&mut scheduler).is_some());
 }

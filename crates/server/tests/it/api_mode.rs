@@ -8,7 +8,7 @@ use runtime::real::RealFs;
 use server::{Config, Roles, Server, StartError, config::ApiModeSource};
 use types::{ApiMode, Code};
 
-use crate::moves::{SCHEDULER, STORE, Site, settled, stop};
+use crate::address_changes::{SCHEDULER, STORE, Site, stop, wait_until_settled};
 
 /// Starts a node with `storage.api` set to `api`, or unset if `api` is `None`.
 async fn start(
@@ -30,7 +30,7 @@ async fn schedulers(site: &Site, modes: &[Option<ApiMode>]) -> Vec<Server> {
         start(config, SCHEDULER, api)
     });
     let servers: Vec<Server> = join_all(started).await.into_iter().map(Result::unwrap).collect();
-    settled(&servers).await;
+    wait_until_settled(&servers).await;
     servers
 }
 
@@ -49,7 +49,7 @@ async fn client(site: &Site) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_store_decides_and_restarts_keep_its_choice() {
+async fn first_store_chooses_mode_and_restart_keeps_it() {
     for (port, api) in [(2411, ApiMode::V1), (2412, ApiMode::V1Ttl), (2413, ApiMode::V2)] {
         let site = Site::new(port);
         stop(schedulers(&site, &[None]).await).await;
@@ -70,7 +70,7 @@ async fn the_first_store_decides_and_restarts_keep_its_choice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_schedulers_and_an_early_client_learn_the_choice() {
+async fn chosen_mode_reaches_all_schedulers_and_early_client() {
     let site = Site::new(2414);
     let members = schedulers(&site, &[None; 3]).await;
     let early = client(&site).await;
@@ -82,7 +82,9 @@ async fn three_schedulers_and_an_early_client_learn_the_choice() {
 
     for node in 1..=3 {
         let dir = site.config(node, 1).node.data_dir.join("scheduler");
-        while data_dir::look(&RealFs::new(), &dir).unwrap().unwrap().api_mode != ApiMode::V2 {
+        while data_dir::read_identity(&RealFs::new(), &dir).unwrap().unwrap().api_mode
+            != ApiMode::V2
+        {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     }
@@ -99,7 +101,7 @@ async fn three_schedulers_and_an_early_client_learn_the_choice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mode_that_any_scheduler_was_given_holds() {
+async fn mode_configured_on_any_scheduler_takes_precedence() {
     let (v1, v2) = (Some(ApiMode::V1), Some(ApiMode::V2));
     let cases: [(u16, &[_], _); 3] =
         [(2415, &[v1], v1), (2416, &[None, None, v1], v1), (2417, &[None, v2, None], v2)];
@@ -114,7 +116,7 @@ async fn a_mode_that_any_scheduler_was_given_holds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_first_stores_with_different_modes_one_joins() {
+async fn only_one_of_two_conflicting_first_stores_joins() {
     let site = Site::new(2418);
     let _scheduler = schedulers(&site, &[None]).await;
     let started =

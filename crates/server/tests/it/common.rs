@@ -21,21 +21,23 @@ pub(crate) async fn cluster_with(api: ApiMode, change: impl FnOnce(&mut Config))
     config.storage.engine = EngineKind::Memory;
     config.storage.api = api;
     change(&mut config);
-    let server = Server::start(config, Roles::ALL).await.expect("server should start on ephemeral ports");
+    let server =
+        Server::start(config, Roles::ALL).await.expect("server should start on ephemeral ports");
     let (mut pd, mut tikv) = (pd(&server).await, tikv(&server).await);
-    while !serves(&server, &mut pd, &mut tikv).await {}
+    while !is_serving(&server, &mut pd, &mut tikv).await {}
     server
 }
 
 /// Returns true once every region has a leader that serves requests and every store has sent a
 /// heartbeat.
-async fn serves(
+async fn is_serving(
     server: &Server,
     pd: &mut PdClient<Channel>,
     tikv: &mut TikvClient<Channel>,
 ) -> bool {
     let scan = pdpb::ScanRegionsRequest { header: header(server), ..Default::default() };
-    let regions = pd.scan_regions(scan).await.expect("ScanRegions should succeed").into_inner().regions;
+    let regions =
+        pd.scan_regions(scan).await.expect("ScanRegions should succeed").into_inner().regions;
     let mut covered = false;
     for region in regions {
         let pdpb::Region { region: Some(region), leader: Some(peer), .. } = region else {
@@ -50,18 +52,30 @@ async fn serves(
         };
         let key = [&region.start_key[..], b"\0"].concat().into();
         let get = kvrpcpb::RawGetRequest { context: Some(context), key, ..Default::default() };
-        if tikv.raw_get(get).await.expect("RawGet should succeed").into_inner().region_error.is_some() {
+        if tikv
+            .raw_get(get)
+            .await
+            .expect("RawGet should succeed")
+            .into_inner()
+            .region_error
+            .is_some()
+        {
             return false;
         }
     }
     let all = pdpb::GetAllStoresRequest { header: header(server), ..Default::default() };
-    let stores = pd.get_all_stores(all).await.expect("GetAllStores should succeed").into_inner().stores;
+    let stores =
+        pd.get_all_stores(all).await.expect("GetAllStores should succeed").into_inner().stores;
     covered && stores.iter().all(|store| store.last_heartbeat > 0)
 }
 
 pub(crate) async fn dial(addr: Option<std::net::SocketAddr>) -> Channel {
     let uri = format!("http://{}", addr.expect("server should be listening"));
-    Endpoint::from_shared(uri).expect("URI should be valid").connect().await.expect("connection should succeed")
+    Endpoint::from_shared(uri)
+        .expect("URI should be valid")
+        .connect()
+        .await
+        .expect("connection should succeed")
 }
 
 pub(crate) async fn tikv(server: &Server) -> TikvClient<Channel> {
@@ -86,7 +100,8 @@ pub(crate) async fn context(server: &Server, key: &[u8]) -> kvrpcpb::Context {
         region_key: key.to_vec().into(),
         ..pdpb::GetRegionRequest::default()
     };
-    let found = pd(server).await.get_region(request).await.expect("GetRegion should succeed").into_inner();
+    let found =
+        pd(server).await.get_region(request).await.expect("GetRegion should succeed").into_inner();
     let region: metapb::Region = found.region.expect("every key should belong to a region");
     kvrpcpb::Context {
         region_id: region.id,
@@ -114,15 +129,17 @@ pub(crate) async fn http_with(
     headers: &str,
     body: &str,
 ) -> (u16, String) {
-    let mut stream =
-        tokio::net::TcpStream::connect(addr.expect("server should be listening")).await.expect("connection should succeed");
+    let mut stream = tokio::net::TcpStream::connect(addr.expect("server should be listening"))
+        .await
+        .expect("connection should succeed");
     let length = body.len();
     let head = format!("{method} {path} HTTP/1.1\r\nHost: test\r\nContent-Length: {length}\r\n");
     let request = format!("{head}{headers}Connection: close\r\n\r\n{body}");
     stream.write_all(request.as_bytes()).await.expect("writing the request should succeed");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.expect("response should be readable as UTF-8");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("response should have a header section");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.expect("response should be readable as UTF-8");
+    let (head, body) =
+        response.split_once("\r\n\r\n").expect("response should have a header section");
     let status = head.split(' ').nth(1).expect("status line should have a status code").parse();
     (status.expect("status code should be numeric"), body.to_owned())
 }
@@ -131,5 +148,8 @@ pub(crate) async fn http_with(
 pub(crate) async fn metric(server: &Server, name: &str) -> f64 {
     let (_, text) = http(server.ready().status(), "GET", "/metrics", "").await;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value.unwrap_or_else(|| panic!("metric {name} not found in:\n{text}")).parse().expect("metric value should be numeric")
+    value
+        .unwrap_or_else(|| panic!("metric {name} not found in:\n{text}"))
+        .parse()
+        .expect("metric value should be numeric")
 }

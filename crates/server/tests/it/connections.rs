@@ -38,7 +38,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn many_calls_that_are_given_up_at_once_leave_their_connection_to_the_others() {
+async fn mass_cancellation_keeps_connection_open() {
     const HEADERS: u8 = 1;
     const RST_STREAM: u8 = 3;
     const SETTINGS: u8 = 4;
@@ -70,7 +70,7 @@ async fn many_calls_that_are_given_up_at_once_leave_their_connection_to_the_othe
 }
 
 #[tokio::test]
-async fn more_commands_than_may_be_under_way_are_all_answered_and_the_stream_goes_on() {
+async fn stream_survives_exceeding_in_flight_limit() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, b"k").await;
     let batch = |ids: std::ops::Range<u64>| {
@@ -92,24 +92,24 @@ async fn more_commands_than_may_be_under_way_are_all_answered_and_the_stream_goe
         );
     sender.send(batch(0..many)).unwrap();
     let mut client = tikv(&server).await;
-    let mut answers = client.batch_commands(requests).await.unwrap().into_inner();
-    let (mut answered, mut refused) = (BTreeSet::new(), 0);
-    while (answered.len() as u64) < many {
-        let answer = answers.message().await.unwrap().unwrap();
-        for (id, reply) in answer.request_ids.into_iter().zip(answer.responses) {
+    let mut responses = client.batch_commands(requests).await.unwrap().into_inner();
+    let (mut responded_ids, mut rejected) = (BTreeSet::new(), 0);
+    while (responded_ids.len() as u64) < many {
+        let response = responses.message().await.unwrap().unwrap();
+        for (id, reply) in response.request_ids.into_iter().zip(response.responses) {
             let Some(Reply::RawPut(put)) = reply.cmd else { panic!("{reply:?}") };
-            refused +=
+            rejected +=
                 usize::from(put.region_error.is_some_and(|error| error.server_is_busy.is_some()));
-            assert!(answered.insert(id) && put.error.is_empty());
+            assert!(responded_ids.insert(id) && put.error.is_empty());
         }
     }
-    assert!(0 < refused && refused < many as usize, "{refused} of {many}");
+    assert!(0 < rejected && rejected < many as usize, "{rejected} of {many}");
     sender.send(batch(many..many + 1)).unwrap();
-    assert_eq!(answers.message().await.unwrap().unwrap().request_ids, [many]);
+    assert_eq!(responses.message().await.unwrap().unwrap().request_ids, [many]);
 }
 
 #[tokio::test]
-async fn no_number_of_keys_in_a_message_ends_the_stream() {
+async fn oversized_batch_get_does_not_end_stream() {
     const TOO_LARGE: u64 = 60;
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, b"k").await;
@@ -125,29 +125,29 @@ async fn no_number_of_keys_in_a_message_ends_the_stream() {
         ..Default::default()
     });
     let mut client = tikv(&server).await;
-    let mut answers = client.batch_commands(stream::iter(messages)).await.unwrap().into_inner();
-    let mut answered = Vec::new();
-    while let Some(answer) = answers.message().await.unwrap() {
-        for (id, reply) in answer.request_ids.into_iter().zip(answer.responses) {
+    let mut responses = client.batch_commands(stream::iter(messages)).await.unwrap().into_inner();
+    let mut responded_ids = Vec::new();
+    while let Some(response) = responses.message().await.unwrap() {
+        for (id, reply) in response.request_ids.into_iter().zip(response.responses) {
             let Some(Reply::BatchGet(reply)) = reply.cmd else { panic!("{reply:?}") };
             match id {
                 TOO_LARGE => assert!(reply.error.unwrap().abort.contains("ask for less at once")),
                 _ => assert_eq!((reply.error, reply.region_error), (None, None)),
             }
-            answered.push(id);
+            responded_ids.push(id);
         }
     }
-    answered.sort_unstable();
-    assert_eq!(answered, Vec::from_iter(0..63));
+    responded_ids.sort_unstable();
+    assert_eq!(responded_ids, Vec::from_iter(0..63));
 }
 
 #[tokio::test]
-async fn clients_are_told_how_the_store_is() {
+async fn store_reports_health_feedback() {
     let server = cluster(ApiMode::V1).await;
     let mut client = tikv(&server).await;
-    let asked = kvrpcpb::GetHealthFeedbackRequest::default();
-    let alone = client.get_health_feedback(asked.clone()).await.unwrap().into_inner();
-    let first = alone.health_feedback.unwrap();
+    let request = kvrpcpb::GetHealthFeedbackRequest::default();
+    let unary = client.get_health_feedback(request.clone()).await.unwrap().into_inner();
+    let first = unary.health_feedback.unwrap();
     let store = context(&server, b"k").await.peer.unwrap().store_id;
     assert_eq!((first.store_id, first.slow_score), (store, 1));
 
@@ -158,25 +158,25 @@ async fn clients_are_told_how_the_store_is() {
     };
     // The first response on a stream carries health feedback, whatever the request was.
     let requests =
-        [batch(1, Cmd::Empty(Default::default())), batch(2, Cmd::GetHealthFeedback(asked))];
-    let mut answers =
+        [batch(1, Cmd::Empty(Default::default())), batch(2, Cmd::GetHealthFeedback(request))];
+    let mut responses =
         client.batch_commands(tokio_stream::iter(requests)).await.unwrap().into_inner();
-    let (mut said, mut answered) = (None, None);
-    while let Some(answer) = answers.message().await.unwrap() {
-        said = answer.health_feedback.or(said);
-        for reply in answer.responses {
+    let (mut piggybacked, mut requested_feedback) = (None, None);
+    while let Some(response) = responses.message().await.unwrap() {
+        piggybacked = response.health_feedback.or(piggybacked);
+        for reply in response.responses {
             if let Some(Reply::GetHealthFeedback(reply)) = reply.cmd {
-                answered = reply.health_feedback;
+                requested_feedback = reply.health_feedback;
             }
         }
     }
-    let said = said.unwrap();
-    assert!(first.feedback_seq_no < said.feedback_seq_no);
-    assert_eq!(answered, Some(said));
+    let piggybacked = piggybacked.unwrap();
+    assert!(first.feedback_seq_no < piggybacked.feedback_seq_no);
+    assert_eq!(requested_feedback, Some(piggybacked));
 }
 
 #[tokio::test]
-async fn a_large_request_waits_until_another_one_has_left_and_others_do_not() {
+async fn large_request_waits_for_quota_without_blocking_small_ones() {
     const LARGE: usize = 7 << 20;
     // This memory limit leaves a request quota of 7 MiB.
     let server = cluster_with(ApiMode::V1, |config| config.memory.limit = ByteSize::mib(256)).await;
@@ -190,46 +190,50 @@ async fn a_large_request_waits_until_another_one_has_left_and_others_do_not() {
 
     // Send a large request that stalls midway. It sends more than flow control allows unread, so
     // the server must have started reading it.
-    let (tell, is_read) = oneshot::channel();
+    let (read_signal, is_read) = oneshot::channel();
     let prefix = [&[0][..], &u32::try_from(LARGE).unwrap().to_be_bytes()].concat();
-    let pieces = std::iter::once(prefix).chain(std::iter::repeat_n(vec![0; 64 << 10], 5 << 4));
-    let stops = stream::once(async {
-        tell.send(()).unwrap();
+    let chunks = std::iter::once(prefix).chain(std::iter::repeat_n(vec![0; 64 << 10], 5 << 4));
+    let stall = stream::once(async {
+        read_signal.send(()).unwrap();
         std::future::pending().await
     });
-    let pieces = stream::iter(pieces.map(Bytes::from)).chain(stops);
-    let body = StreamBody::new(pieces.map(|piece| Ok::<_, Status>(Frame::data(piece))));
+    let chunks = stream::iter(chunks.map(Bytes::from)).chain(stall);
+    let body = StreamBody::new(chunks.map(|chunk| Ok::<_, Status>(Frame::data(chunk))));
     let request = http::Request::post("/tikvpb.Tikv/RawPut")
         .header("content-type", "application/grpc")
         .body(tonic::body::Body::new(body))
         .unwrap();
     let mut channel = dial(server.ready().store()).await;
     std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
-    let halted = tokio::spawn(channel.call(request));
+    let stalled = tokio::spawn(channel.call(request));
     is_read.await.unwrap();
 
-    let has_left = Arc::new(AtomicBool::new(false));
-    let (left, mut client, large) = (Arc::clone(&has_left), tikv(&server).await, put(LARGE));
-    let waits = tokio::spawn(async move {
-        let answer = client.raw_put(large).await.unwrap().into_inner();
-        assert!(left.load(Ordering::SeqCst), "large request should wait until the quota is released");
-        answer
+    let quota_released = Arc::new(AtomicBool::new(false));
+    let (released, mut client, large) =
+        (Arc::clone(&quota_released), tikv(&server).await, put(LARGE));
+    let waiter = tokio::spawn(async move {
+        let response = client.raw_put(large).await.unwrap().into_inner();
+        assert!(
+            released.load(Ordering::SeqCst),
+            "large request should wait until the quota is released"
+        );
+        response
     });
     let mut client = tikv(&server).await;
     for bytes in std::iter::repeat_n(10, 100).chain([1 << 20; 8]) {
-        let answer = client.raw_put(put(bytes)).await.unwrap().into_inner();
-        assert_eq!(answer, RawPutResponse::default());
+        let response = client.raw_put(put(bytes)).await.unwrap().into_inner();
+        assert_eq!(response, RawPutResponse::default());
     }
-    has_left.store(true, Ordering::SeqCst);
-    halted.abort();
-    assert_eq!(waits.await.unwrap(), RawPutResponse::default());
+    quota_released.store(true, Ordering::SeqCst);
+    stalled.abort();
+    assert_eq!(waiter.await.unwrap(), RawPutResponse::default());
 
     // Concurrent requests on one connection queue for the quota without deadlocking.
     let puts = (0..32).map(|_| {
         let (mut client, put) = (client.clone(), put(1 << 20));
         async move { client.raw_put(put).await.unwrap().into_inner().region_error }
     });
-    for refused in futures_util::future::join_all(puts).await.into_iter().flatten() {
-        assert!(refused.server_is_busy.is_some(), "{refused:?}");
+    for error in futures_util::future::join_all(puts).await.into_iter().flatten() {
+        assert!(error.server_is_busy.is_some(), "{error:?}");
     }
 }

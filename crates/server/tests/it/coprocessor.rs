@@ -73,10 +73,10 @@ fn handles(response: &Response) -> Vec<i64> {
         (&response.region_error, &response.locked, &response.other_error[..]),
         (&None, &None, "")
     );
-    let answer = SelectResponse::decode(response.data.clone()).unwrap();
-    assert_eq!(answer.error, None);
+    let select = SelectResponse::decode(response.data.clone()).unwrap();
+    assert_eq!(select.error, None);
     let mut data: Vec<u8> =
-        answer.chunks.into_iter().flat_map(|chunk| chunk.rows_data.unwrap_or_default()).collect();
+        select.chunks.into_iter().flat_map(|chunk| chunk.rows_data.unwrap_or_default()).collect();
     let mut rest = &data.split_off(0)[..];
     let mut handles = Vec::new();
     while let Some((flag, number)) = rest.split_first() {
@@ -101,10 +101,10 @@ impl Table {
     async fn with(handles: std::ops::Range<i64>, change: impl FnOnce(&mut Config)) -> Table {
         let server = cluster_with(ApiMode::V1, change).await;
         let txn = Txn::at(&server, b"t").await;
-        Table::of(Table { server, txn, keyspace: b"" }, handles).await
+        Table::populate(Table { server, txn, keyspace: b"" }, handles).await
     }
 
-    async fn of(mut table: Table, handles: std::ops::Range<i64>) -> Table {
+    async fn populate(mut table: Table, handles: std::ops::Range<i64>) -> Table {
         table.prewrite(10, handles.clone(), Op::Put).await;
         table.commit(10, 11, handles).await;
         table
@@ -114,10 +114,10 @@ impl Table {
         // An empty row in row format v2.
         let value = if op == Op::Put { &[128, 0, 0, 0, 0, 0][..] } else { &[] };
         let keyspace = self.keyspace;
-        let whole = |handle| [keyspace, &row(handle)[..]].concat().into();
+        let full_key = |handle| [keyspace, &row(handle)[..]].concat().into();
         let change = |handle| Mutation {
             op: op.into(),
-            key: whole(handle),
+            key: full_key(handle),
             value: Bytes::from_static(value),
             ..Mutation::default()
         };
@@ -140,7 +140,7 @@ impl Table {
         Request { context, tp: 103, data: plan(), ranges, start_ts, ..Request::default() }
     }
 
-    async fn ask(&mut self, request: Request) -> Response {
+    async fn send(&mut self, request: Request) -> Response {
         self.txn.client.coprocessor(request).await.unwrap().into_inner()
     }
 
@@ -151,11 +151,11 @@ impl Table {
 }
 
 #[tokio::test]
-async fn both_families_and_batches_give_the_rows_of_a_moment() {
+async fn both_services_and_batches_read_a_snapshot() {
     let mut table = Table::with(-2..5, |_| {}).await;
     let request = table.request(20, vec![rows(-9, 0), rows(1, 2), rows(3, 9)]);
     let expected = [-2, -1, 1, 3, 4];
-    assert_eq!(handles(&table.ask(request.clone()).await), expected);
+    assert_eq!(handles(&table.send(request.clone()).await), expected);
     let mut course = TinyKvClient::new(dial(table.server.ready().store()).await);
     assert_eq!(handles(&course.coprocessor(request.clone()).await.unwrap().into_inner()), expected);
     let command = batch_commands_request::Request { cmd: Some(Cmd::Coprocessor(request)) };
@@ -164,38 +164,40 @@ async fn both_families_and_batches_give_the_rows_of_a_moment() {
         request_ids: vec![3],
         ..BatchCommandsRequest::default()
     };
-    let answers = table.txn.client.batch_commands(tokio_stream::iter([batch])).await;
-    let answer = answers.unwrap().into_inner().message().await.unwrap().unwrap();
-    let Some(Reply::Coprocessor(answer)) = &answer.responses[0].cmd else {
-        panic!("unexpected response: {answer:?}")
+    let responses = table.txn.client.batch_commands(tokio_stream::iter([batch])).await;
+    let response = responses.unwrap().into_inner().message().await.unwrap().unwrap();
+    let Some(Reply::Coprocessor(response)) = &response.responses[0].cmd else {
+        panic!("unexpected response: {response:?}")
     };
-    assert_eq!(handles(answer), expected);
-    assert!(handles(&table.ask(table.request(10, vec![rows(-9, 9)])).await).is_empty());
-    assert_eq!(handles(&table.ask(table.request(u64::MAX, vec![rows(0, 3)])).await), [0, 1, 2]);
+    assert_eq!(handles(response), expected);
+    assert!(handles(&table.send(table.request(10, vec![rows(-9, 9)])).await).is_empty());
+    assert_eq!(handles(&table.send(table.request(u64::MAX, vec![rows(0, 3)])).await), [0, 1, 2]);
     let points = (0..25_000).map(|handle| rows(handle, handle + 1)).collect();
-    assert_eq!(handles(&table.ask(table.request(20, points)).await), [0, 1, 2, 3, 4]);
+    assert_eq!(handles(&table.send(table.request(20, points)).await), [0, 1, 2, 3, 4]);
 }
 
 #[tokio::test]
-async fn a_table_may_lie_in_a_keyspace() {
+async fn scans_table_in_keyspace() {
     const KEYSPACE: &[u8] = b"x\0\0\x05";
     let server = cluster_with(ApiMode::V2, |_| {}).await;
     let mut txn = Txn::at(&server, KEYSPACE).await;
     txn.context.api_version = kvrpcpb::ApiVersion::V2.into();
-    let mut table = Table::of(Table { server, txn, keyspace: KEYSPACE }, 0..5).await;
-    let whole = |key: Bytes| Bytes::from([KEYSPACE, &key[..]].concat());
-    let range = |from, to| KeyRange { start: whole(row(from)), end: whole(row(to)) };
+    let mut table = Table::populate(Table { server, txn, keyspace: KEYSPACE }, 0..5).await;
+    let full_key = |key: Bytes| Bytes::from([KEYSPACE, &key[..]].concat());
+    let range = |from, to| KeyRange { start: full_key(row(from)), end: full_key(row(to)) };
     let (some, points) = (vec![range(-9, 2), range(4, 9)], vec![range(3, 4), range(7, 8)]);
-    assert_eq!(handles(&table.ask(table.request(20, some)).await), [0, 1, 4]);
-    assert_eq!(handles(&table.ask(table.request(20, points)).await), [3]);
-    let beyond =
-        vec![range(0, 1), KeyRange { start: whole(row(1)), end: b"x\0\0\x06".as_slice().into() }];
-    let refused = table.ask(table.request(20, beyond)).await;
-    assert!(refused.other_error.contains("another keyspace"), "{refused:?}");
+    assert_eq!(handles(&table.send(table.request(20, some)).await), [0, 1, 4]);
+    assert_eq!(handles(&table.send(table.request(20, points)).await), [3]);
+    let beyond = vec![
+        range(0, 1),
+        KeyRange { start: full_key(row(1)), end: b"x\0\0\x06".as_slice().into() },
+    ];
+    let rejected = table.send(table.request(20, beyond)).await;
+    assert!(rejected.other_error.contains("another keyspace"), "{rejected:?}");
 }
 
 #[tokio::test]
-async fn a_lock_comes_in_place_of_rows_on_ranges_and_on_points() {
+async fn range_and_point_scans_return_locks() {
     let mut table = Table::with(0..5, |_| {}).await;
     // A read at the maximum timestamp skips the primary lock on row 2, but not the secondary lock
     // on row 3.
@@ -205,87 +207,91 @@ async fn a_lock_comes_in_place_of_rows_on_ranges_and_on_points() {
     {
         for range in [rows(3, 9), rows(3, 4)] {
             let request = table.request(start_ts, vec![range]);
-            let response = table.ask(Request { tp, data: data.clone(), ..request }).await;
+            let response = table.send(Request { tp, data: data.clone(), ..request }).await;
             let lock = response.locked.expect("read should be blocked by the lock");
             assert_eq!((lock.key, lock.primary_lock, lock.lock_version), (row(3), row(2), 30));
             assert_eq!((response.data, response.other_error), (Bytes::new(), String::new()));
         }
     }
     let around = vec![rows(0, 2), rows(4, 9)];
-    assert_eq!(handles(&table.ask(table.request(30, around)).await), [0, 1, 4]);
-    assert_eq!(handles(&table.ask(table.request(29, vec![rows(0, 9)])).await), [0, 1, 2, 3, 4]);
+    assert_eq!(handles(&table.send(table.request(30, around)).await), [0, 1, 4]);
+    assert_eq!(handles(&table.send(table.request(29, vec![rows(0, 9)])).await), [0, 1, 2, 3, 4]);
     table.commit(30, 31, 2..4).await;
-    assert_eq!(handles(&table.ask(table.request(31, vec![rows(0, 9)])).await), [0, 1, 4]);
+    assert_eq!(handles(&table.send(table.request(31, vec![rows(0, 9)])).await), [0, 1, 4]);
 }
 
 #[tokio::test]
-async fn who_comes_to_the_wrong_region_hears_where_the_rows_are_and_ranges_end_with_the_region() {
+async fn checks_region_epoch_and_clamps_ranges_to_region() {
     let mut table = Table::with(0..6, |_| {}).await;
     let split = kvrpcpb::SplitRegionRequest {
         context: Some(table.txn.context.clone()),
         split_keys: vec![row(3)],
         ..kvrpcpb::SplitRegionRequest::default()
     };
-    let answer = table.txn.client.split_region(split).await.unwrap().into_inner();
+    let response = table.txn.client.split_region(split).await.unwrap().into_inner();
     let all = vec![rows(0, 9)];
-    let stale = table.ask(table.request(20, all.clone())).await;
-    let error = stale.region_error.expect("stale epoch should cause a region error").epoch_not_match.unwrap();
+    let stale = table.send(table.request(20, all.clone())).await;
+    let error = stale
+        .region_error
+        .expect("stale epoch should cause a region error")
+        .epoch_not_match
+        .unwrap();
     assert_eq!(error.current_regions.len(), 2);
     assert_eq!(error.current_regions[1].start_key, key::encode(&row(3)));
     assert_eq!(stale.data, Bytes::new());
     let left = Some(kvrpcpb::Context {
-        region_epoch: answer.regions[0].region_epoch,
+        region_epoch: response.regions[0].region_epoch,
         ..table.txn.context.clone()
     });
-    let here = table.ask(Request { context: left, ..table.request(20, all.clone()) }).await;
+    let here = table.send(Request { context: left, ..table.request(20, all.clone()) }).await;
     assert_eq!(handles(&here), [0, 1, 2]);
     let nowhere = Request { context: None, ..table.request(20, all) };
-    assert!(table.ask(nowhere).await.region_error.unwrap().region_not_found.is_some());
+    assert!(table.send(nowhere).await.region_error.unwrap().region_not_found.is_some());
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_refused() {
+async fn rejects_invalid_requests() {
     let mut table = Table::with(0..2, |_| {}).await;
     let no_end = KeyRange { start: row(1), end: Bytes::new() };
     for range in [rows(1, 1), rows(2, 1), KeyRange::default(), no_end] {
-        let refused = table.ask(table.request(20, vec![rows(0, 1), range])).await;
-        assert!(refused.other_error.contains("is empty"), "{refused:?}");
-        assert_eq!(refused.data, Bytes::new());
+        let rejected = table.send(table.request(20, vec![rows(0, 1), range])).await;
+        assert!(rejected.other_error.contains("is empty"), "{rejected:?}");
+        assert_eq!(rejected.data, Bytes::new());
     }
     let unknown = Request { tp: 105, ..table.request(20, vec![rows(0, 1)]) };
-    let refused = table.ask(unknown.clone()).await;
-    assert!(refused.other_error.contains("type 105 is not served [TK4109]"), "{refused:?}");
+    let rejected = table.send(unknown.clone()).await;
+    assert!(rejected.other_error.contains("type 105 is not served [TK4109]"), "{rejected:?}");
     let mut course = TinyKvClient::new(dial(table.server.ready().store()).await);
-    assert_eq!(course.coprocessor(unknown).await.unwrap().into_inner(), refused);
+    assert_eq!(course.coprocessor(unknown).await.unwrap().into_inner(), rejected);
     let broken = Bytes::from_static(b"\xff\xff");
-    let broken = table.ask(Request { data: broken, ..table.request(20, vec![rows(0, 1)]) }).await;
+    let broken = table.send(Request { data: broken, ..table.request(20, vec![rows(0, 1)]) }).await;
     assert!(!broken.other_error.is_empty() && broken.data.is_empty(), "{broken:?}");
 }
 
 #[tokio::test]
-async fn a_request_gets_no_more_memory_than_all_may_have_together() {
+async fn enforces_memory_quota() {
     let small = |config: &mut Config| config.server.end_point_memory_quota = ByteSize(4096);
     let mut table = Table::with(0..1000, small).await;
-    let refused = table.ask(table.request(20, vec![rows(0, 1000); 20])).await;
-    assert!(refused.other_error.contains("end-point-memory-quota"), "{refused:?}");
-    assert_eq!(handles(&table.ask(table.request(20, vec![rows(0, 9)])).await).len(), 9);
+    let rejected = table.send(table.request(20, vec![rows(0, 1000); 20])).await;
+    assert!(rejected.other_error.contains("end-point-memory-quota"), "{rejected:?}");
+    assert_eq!(handles(&table.send(table.request(20, vec![rows(0, 9)])).await).len(), 9);
     assert_eq!(metric(&table.server, "tinykv_coprocessor_memory_bytes").await, 0.0);
 }
 
 #[tokio::test]
-async fn a_request_ends_when_its_time_is_over_and_when_its_client_has_gone() {
+async fn request_stops_on_deadline_or_client_disconnect() {
     let mut table = Table::with(0..1000, |_| {}).await;
-    let mut hasty = table.endless();
-    hasty.context.as_mut().unwrap().max_execution_duration_ms = 50;
-    let late = table.ask(hasty).await;
-    assert!(late.other_error.contains("took longer than 50ms"), "{late:?}");
+    let mut with_deadline = table.endless();
+    with_deadline.context.as_mut().unwrap().max_execution_duration_ms = 50;
+    let timed_out = table.send(with_deadline).await;
+    assert!(timed_out.other_error.contains("took longer than 50ms"), "{timed_out:?}");
 
     let (mut client, request) = (table.txn.client.clone(), table.endless());
-    let asked = tokio::spawn(async move { client.coprocessor(request).await });
+    let task = tokio::spawn(async move { client.coprocessor(request).await });
     let running = "tikv_unified_read_pool_running_tasks";
     while metric(&table.server, running).await == 0.0 {}
     // Other requests are still served while the long one runs.
-    assert_eq!(handles(&table.ask(table.request(20, vec![rows(0, 2)])).await), [0, 1]);
-    asked.abort();
+    assert_eq!(handles(&table.send(table.request(20, vec![rows(0, 2)])).await), [0, 1]);
+    task.abort();
     while metric(&table.server, running).await != 0.0 {}
 }

@@ -3,12 +3,12 @@
 
 use std::{net::SocketAddr, ops::Range, path::Path, time::Duration};
 
-use client::{CertificateFiles, Client, Error, Options, Security, shell::http::ask};
+use client::{CertificateFiles, Client, Error, Options, Security, shell::http::send};
 use proto::pdpb::{self, pd_client::PdClient};
 use runtime::{Clock, real::RealClock};
 use server::{Config, Roles, Server, config::EngineKind};
 use tempfile::TempDir;
-use tls::authority::{self, Purpose, Wanted};
+use tls::authority::{self, CertificateSpec, Purpose};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -18,18 +18,18 @@ use types::{ApiMode, Code, KeyRange, PeerRole};
 use crate::common::{dial, http};
 
 /// A test that waits longer than this is considered hung.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A temporary CA, along with a node certificate for localhost.
-pub(crate) struct Authority(TempDir);
+pub(crate) struct TestCa(TempDir);
 
-impl Authority {
-    pub(crate) fn new() -> Authority {
+impl TestCa {
+    pub(crate) fn new() -> TestCa {
         let dir = tempfile::tempdir().unwrap();
         authority::create(dir.path(), today()).unwrap();
-        let authority = Authority(dir);
+        let authority = TestCa(dir);
         authority.issue("node", Purpose::Node, today());
         authority
     }
@@ -46,12 +46,12 @@ impl Authority {
         valid: Range<Duration>,
     ) -> CertificateFiles {
         let hosts = vec!["127.0.0.1".to_owned()];
-        let wanted = Wanted { name: name.to_owned(), hosts, purpose, valid };
-        let (cert, key) = authority::issue(self.dir(), &wanted).unwrap();
+        let request = CertificateSpec { name: name.to_owned(), hosts, purpose, valid };
+        let (cert, key) = authority::issue(self.dir(), &request).unwrap();
         CertificateFiles { ca: self.dir().join("ca.pem"), cert, key }
     }
 
-    pub(crate) fn protect(&self, config: &mut Config) {
+    pub(crate) fn enable_tls(&self, config: &mut Config) {
         config.security.ca_path = self.dir().join("ca.pem");
         config.security.cert_path = self.dir().join("node.pem");
         config.security.key_path = self.dir().join("node-key.pem");
@@ -82,7 +82,7 @@ async fn connect(server: &Server, files: Option<CertificateFiles>) -> client::Re
 
 /// Waits until every region has `replicas` voters, which shows that the stores can communicate in
 /// both directions.
-async fn until_replicated(client: &Client, replicas: usize) {
+async fn wait_for_replicas(client: &Client, replicas: usize) {
     let replicated = async {
         loop {
             let regions = client.regions(KeyRange::all(), 100).await.unwrap();
@@ -96,10 +96,12 @@ async fn until_replicated(client: &Client, replicas: usize) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, replicated).await.expect("regions should become fully replicated");
+    tokio::time::timeout(TIMEOUT, replicated)
+        .await
+        .expect("regions should become fully replicated");
 }
 
-pub(crate) async fn works(client: &Client, key: &'static str) {
+pub(crate) async fn assert_reads_and_writes(client: &Client, key: &'static str) {
     client.raw().put(key, "raw").await.unwrap();
     assert_eq!(client.raw().get(key).await.unwrap().as_deref(), Some(&b"raw"[..]));
     let mut txn = client.txn().begin().await.unwrap();
@@ -111,36 +113,36 @@ pub(crate) async fn works(client: &Client, key: &'static str) {
 }
 
 #[tokio::test]
-async fn an_encrypted_cluster_serves_those_who_show_its_certificates() {
-    let authority = Authority::new();
+async fn tls_cluster_serves_clients_with_valid_certificates() {
+    let authority = TestCa::new();
     let mut config = config();
     config.node.stores = 3;
-    authority.protect(&mut config);
+    authority.enable_tls(&mut config);
     let server = Server::start(config, Roles::ALL).await.unwrap();
     let files = authority.issue("app", Purpose::Client, today());
     let client = connect(&server, Some(files)).await.unwrap();
-    until_replicated(&client, 3).await;
-    works(&client, "a").await;
+    wait_for_replicas(&client, 3).await;
+    assert_reads_and_writes(&client, "a").await;
 
     // Both ports serve HTTPS, and a TLS client gets https:// member URLs.
     let ready = server.ready();
     let get = async |address: Option<SocketAddr>, path: &str| {
-        let (address, what) = (address.unwrap().to_string(), format!("GET {path}"));
-        ask(client.security(), &address, &what, "", PATIENCE).await.unwrap()
+        let (address, request_line) = (address.unwrap().to_string(), format!("GET {path}"));
+        send(client.security(), &address, &request_line, "", TIMEOUT).await.unwrap()
     };
     assert!(get(ready.status(), "/metrics").await.is_success());
     let scheduler = format!("https://{}", ready.scheduler.unwrap());
     let members = get(ready.scheduler, "/pd/api/v1/members").await;
     assert!(members.body.contains(&scheduler), "{}", members.body);
     assert_eq!(client.members().await.unwrap()[0].client_urls, [scheduler]);
-    assert_eq!(client.unreached(&client.stores().await.unwrap()).await.len(), 0);
+    assert_eq!(client.unreachable_stores(&client.stores().await.unwrap()).await.len(), 0);
 }
 
 #[tokio::test]
-async fn who_has_no_certificate_of_the_authority_is_refused_and_hears_why() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
+async fn rejects_clients_without_valid_certificate() {
+    let (ours, theirs) = (TestCa::new(), TestCa::new());
     let mut config = config();
-    ours.protect(&mut config);
+    ours.enable_tls(&mut config);
     let server = Server::start(config, Roles::ALL).await.unwrap();
     let ca = ours.dir().join("ca.pem");
     let yesterday = today().start - DAY..today().start;
@@ -156,7 +158,8 @@ async fn who_has_no_certificate_of_the_authority_is_refused_and_hears_why() {
         (
             Some(foreign),
             Code::CertificateRefused,
-            "peer rejected the local certificate: it was issued by an untrusted CA, or an intermediate",
+            "peer rejected the local certificate: it was issued by an untrusted CA, or an \
+             intermediate",
         ),
         (
             Some(ours.issue("late", Purpose::Client, yesterday)),
@@ -181,16 +184,16 @@ async fn who_has_no_certificate_of_the_authority_is_refused_and_hears_why() {
     // with TLS.
     let mut stream = TcpStream::connect(ready.scheduler.unwrap()).await.unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: test\r\n\r\n").await.unwrap();
-    let mut answer = Vec::new();
-    let ended = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer));
+    let mut response = Vec::new();
+    let ended = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response));
     ended.await.expect("server should close the connection").unwrap();
 }
 
 #[tokio::test]
-async fn a_cluster_moves_to_tls_while_old_nodes_and_clients_know_none() {
-    let authority = Authority::new();
+async fn tls_migration_supports_plaintext_nodes_and_clients() {
+    let authority = TestCa::new();
     let mut first = config();
-    authority.protect(&mut first);
+    authority.enable_tls(&mut first);
     first.security.accept_plain = true;
     let server = Server::start(first, Roles::ALL).await.unwrap();
 
@@ -200,12 +203,12 @@ async fn a_cluster_moves_to_tls_while_old_nodes_and_clients_know_none() {
     let old = Server::start(second, only_store).await.unwrap();
 
     let files = authority.issue("app", Purpose::Client, today());
-    let (by_tls, plain) = (connect(&server, Some(files)).await, connect(&server, None).await);
+    let (tls_client, plain) = (connect(&server, Some(files)).await, connect(&server, None).await);
     let plain = plain.unwrap();
-    until_replicated(&plain, 2).await;
-    works(&plain, "a").await;
-    let by_tls = by_tls.unwrap();
-    assert!(by_tls.members().await.unwrap()[0].client_urls[0].starts_with("https://"));
+    wait_for_replicas(&plain, 2).await;
+    assert_reads_and_writes(&plain, "a").await;
+    let tls_client = tls_client.unwrap();
+    assert!(tls_client.members().await.unwrap()[0].client_urls[0].starts_with("https://"));
     assert!(plain.members().await.unwrap()[0].client_urls[0].starts_with("http://"));
 
     // A PD client without TLS also keeps working.
@@ -216,55 +219,55 @@ async fn a_cluster_moves_to_tls_while_old_nodes_and_clients_know_none() {
 }
 
 #[tokio::test]
-async fn certificates_and_their_authority_are_renewed_while_nodes_run() {
-    let (old, new) = (Authority::new(), Authority::new());
+async fn rotates_certificates_and_ca_without_restart() {
+    let (old, new) = (TestCa::new(), TestCa::new());
     let mut first = config();
-    old.protect(&mut first);
+    old.enable_tls(&mut first);
     let server = Server::start(first, Roles::ALL).await.unwrap();
     let (before, after) =
         (old.issue("app", Purpose::Client, today()), new.issue("app", Purpose::Client, today()));
     let open = connect(&server, Some(before.clone())).await.unwrap();
-    works(&open, "a").await;
-    let comes_in = async |files: &CertificateFiles| {
+    assert_reads_and_writes(&open, "a").await;
+    let is_accepted = async |files: &CertificateFiles| {
         let trusted = CertificateFiles { ca: old.dir().join("ca.pem"), ..files.clone() };
         connect(&server, Some(trusted)).await.is_ok()
     };
-    assert!(!comes_in(&after).await);
+    assert!(!is_accepted(&after).await);
 
     // Rotate in three steps: trust both CAs, switch to certificates from the new CA, then drop the
     // old CA. Wait for each step to take effect before the next.
-    let read = |authority: &Authority, file| std::fs::read(authority.dir().join(file)).unwrap();
+    let read = |authority: &TestCa, file| std::fs::read(authority.dir().join(file)).unwrap();
     let put = |file, bytes: Vec<u8>| {
         let (path, temporary) = (old.dir().join(file), old.dir().join("new"));
         std::fs::write(&temporary, bytes).unwrap();
         std::fs::rename(temporary, path).unwrap();
     };
     put("ca.pem", [read(&old, "ca.pem"), read(&new, "ca.pem")].concat());
-    let seen = async { while !comes_in(&after).await {} };
-    tokio::time::timeout(PATIENCE, seen).await.expect("server should accept the new CA");
+    let seen = async { while !is_accepted(&after).await {} };
+    tokio::time::timeout(TIMEOUT, seen).await.expect("server should accept the new CA");
     for file in ["node.pem", "node-key.pem"] {
         put(file, read(&new, file));
     }
     let seen = async { while connect(&server, Some(after.clone())).await.is_err() {} };
-    tokio::time::timeout(PATIENCE, seen).await.expect("server should present its new certificate");
+    tokio::time::timeout(TIMEOUT, seen).await.expect("server should present its new certificate");
     put("ca.pem", read(&new, "ca.pem"));
-    let seen = async { while comes_in(&before).await {} };
-    tokio::time::timeout(PATIENCE, seen).await.expect("server should stop trusting the old CA");
+    let seen = async { while is_accepted(&before).await {} };
+    tokio::time::timeout(TIMEOUT, seen).await.expect("server should stop trusting the old CA");
 
     // Existing connections keep working, and a new node can join with the new certificates.
-    works(&open, "b").await;
+    assert_reads_and_writes(&open, "b").await;
     let mut second = config();
-    new.protect(&mut second);
+    new.enable_tls(&mut second);
     second.scheduler.endpoints = vec![server.ready().scheduler.unwrap().to_string()];
     let _second = Server::start(second, Roles { scheduler: false, store: true }).await.unwrap();
     let client = connect(&server, Some(after)).await.unwrap();
-    until_replicated(&client, 2).await;
-    works(&client, "c").await;
+    wait_for_replicas(&client, 2).await;
+    assert_reads_and_writes(&client, "c").await;
 }
 
 /// Returns the value of the metric whose name and labels start with `series`.
 async fn metric(security: &Security, port: SocketAddr, series: &str) -> Option<f64> {
-    let text = ask(security, &port.to_string(), "GET /metrics", "", PATIENCE).await.unwrap().body;
+    let text = send(security, &port.to_string(), "GET /metrics", "", TIMEOUT).await.unwrap().body;
     text.lines().find(|line| line.starts_with(series))?.rsplit(' ').next()?.parse().ok()
 }
 
@@ -280,7 +283,7 @@ async fn waiting_store(mut config: Config) -> (tokio::task::JoinHandle<Server>, 
     let store = tokio::spawn(async { start.await.unwrap() });
     loop {
         assert!(!store.is_finished(), "store should wait for the scheduler");
-        match ask(&security, &status, "GET /readyz", "", Duration::from_secs(1)).await {
+        match send(&security, &status, "GET /readyz", "", Duration::from_secs(1)).await {
             Ok(response) if response.body.contains("is starting") => return (store, response.body),
             _ => tokio::task::yield_now().await,
         }
@@ -289,9 +292,9 @@ async fn waiting_store(mut config: Config) -> (tokio::task::JoinHandle<Server>, 
 
 /// Starts a scheduler with the certificate in `files`. Returns it along with the configuration for
 /// a store that joins it.
-async fn scheduler_with(authority: &Authority, files: CertificateFiles) -> (Server, Config) {
+async fn scheduler_with(authority: &TestCa, files: CertificateFiles) -> (Server, Config) {
     let mut store = config();
-    authority.protect(&mut store);
+    authority.enable_tls(&mut store);
     let mut scheduler = store.clone();
     (scheduler.security.cert_path, scheduler.security.key_path) = (files.cert, files.key);
     let scheduler =
@@ -301,8 +304,8 @@ async fn scheduler_with(authority: &Authority, files: CertificateFiles) -> (Serv
 }
 
 #[tokio::test]
-async fn a_store_waits_until_the_schedulers_expired_certificate_is_renewed() {
-    let authority = Authority::new();
+async fn store_waits_for_renewal_of_expired_scheduler_certificate() {
+    let authority = TestCa::new();
     let expired = authority.issue("pd", Purpose::Node, today().start - DAY..today().start);
     let (scheduler, store) = scheduler_with(&authority, expired).await;
     let (store, why) = waiting_store(store).await;
@@ -310,7 +313,7 @@ async fn a_store_waits_until_the_schedulers_expired_certificate_is_renewed() {
 
     let renewed = today().start..today().end + 9 * DAY;
     authority.issue("pd", Purpose::Node, renewed.clone());
-    let store = tokio::time::timeout(PATIENCE, store).await.unwrap().unwrap();
+    let store = tokio::time::timeout(TIMEOUT, store).await.unwrap().unwrap();
     let series = "tinykv_certificate_expiry_timestamp_seconds{kind=\"node\",name=\"pd\"}";
     let expiry = metric(store.security(), scheduler.ready().scheduler.unwrap(), series).await;
     assert_eq!(expiry, Some(renewed.end.as_secs() as f64));
@@ -321,8 +324,8 @@ async fn a_store_waits_until_the_schedulers_expired_certificate_is_renewed() {
 }
 
 #[tokio::test]
-async fn a_store_with_roles_does_not_join_a_scheduler_that_is_no_peer() {
-    let authority = Authority::new();
+async fn store_does_not_join_scheduler_without_peer_role() {
+    let authority = TestCa::new();
     let files = authority.issue("pd", Purpose::Node, today());
     let (_scheduler, mut store) = scheduler_with(&authority, files).await;
     let roles = authority.dir().join("roles.toml");
@@ -332,15 +335,15 @@ async fn a_store_with_roles_does_not_join_a_scheduler_that_is_no_peer() {
     assert!(why.contains("lacks the role peer") && why.contains("pd has admin"), "{why}");
 
     std::fs::write(&roles, "node = 'peer'\npd = 'peer'\n").unwrap();
-    tokio::time::timeout(PATIENCE, store).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, store).await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn the_time_of_the_last_backup_survives_a_change_of_leader() {
+async fn last_backup_time_survives_leader_change() {
     const LAST_BACKUP: &str = "tinykv_backup_last_success_timestamp_seconds{";
-    let authority = Authority::new();
+    let authority = TestCa::new();
     let mut config = config();
-    authority.protect(&mut config);
+    authority.enable_tls(&mut config);
     config.node.schedulers = 3;
     config.security.roles_path = authority.dir().join("roles.toml");
     std::fs::write(&config.security.roles_path, "node = 'peer'\napp = 'write'\n").unwrap();
@@ -351,37 +354,41 @@ async fn the_time_of_the_last_backup_survives_a_change_of_leader() {
     // Returns the leader's address and its last-backup metric.
     let leader = async || loop {
         for &port in &ports {
-            let leads = metric(security, port, "tinykv_scheduler_is_leader{").await.unwrap() == 1.0;
-            if let (true, Some(last)) = (leads, metric(security, port, LAST_BACKUP).await) {
+            let is_leader =
+                metric(security, port, "tinykv_scheduler_is_leader{").await.unwrap() == 1.0;
+            if let (true, Some(last)) = (is_leader, metric(security, port, LAST_BACKUP).await) {
                 return (port, last);
             }
         }
     };
 
     let at = client.timestamp().await.unwrap();
-    assert!(client.txn().hold_versions("tinykv-backup-a", at, DAY).await.unwrap());
+    assert!(client.txn().set_service_safe_point("tinykv-backup-a", at, DAY).await.unwrap());
     assert_eq!(leader().await.1, 0.0, "an unfinished backup should not update the metric");
     let before = RealClock::new().wall().as_secs() as f64;
     client.txn().report_backup(at).await.unwrap();
     // This also purges expired service safe points.
-    client.txn().release_versions("tinykv-backup-a").await.unwrap();
+    client.txn().remove_service_safe_point("tinykv-backup-a").await.unwrap();
     let (first, reported) = leader().await;
     assert!(before <= reported, "{reported}");
     let address = first.to_string();
-    let barriers = ask(security, &address, "GET /pd/api/v1/gc/safepoint", "", PATIENCE).await;
-    assert!(!barriers.unwrap().body.contains("backup"), "the backup report should not leave a service safe point");
+    let barriers = send(security, &address, "GET /pd/api/v1/gc/safepoint", "", TIMEOUT).await;
+    assert!(
+        !barriers.unwrap().body.contains("backup"),
+        "the backup report should not leave a service safe point"
+    );
 
-    let handed_over = async {
+    let after_transfer = async {
         loop {
             match leader().await {
                 (port, last) if port != first => return last,
                 // Resigning fails until the other members have caught up.
                 _ => drop(
-                    ask(security, &address, "POST /pd/api/v1/leader/resign", "", PATIENCE).await,
+                    send(security, &address, "POST /pd/api/v1/leader/resign", "", TIMEOUT).await,
                 ),
             }
         }
     };
-    assert_eq!(tokio::time::timeout(PATIENCE, handed_over).await.unwrap(), reported);
+    assert_eq!(tokio::time::timeout(TIMEOUT, after_transfer).await.unwrap(), reported);
     assert_eq!(metric(security, first, "tinykv_scheduler_is_leader{").await, Some(0.0));
 }

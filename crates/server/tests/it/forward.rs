@@ -22,7 +22,7 @@ fn for_store<T>(address: &str, message: T) -> Request<T> {
 }
 
 #[tokio::test]
-async fn a_store_passes_calls_and_streams_on_to_the_one_that_is_named() {
+async fn forwards_calls_and_streams_to_named_store() {
     let server = cluster_with(ApiMode::V1, |config| {
         config.node.stores = 2;
         // Keep the leader on the first store.
@@ -39,8 +39,8 @@ async fn a_store_passes_calls_and_streams_on_to_the_one_that_is_named() {
         value: "v".into(),
         ..Default::default()
     };
-    let refused = second.raw_put(put.clone()).await.unwrap().into_inner().region_error.unwrap();
-    assert!(refused.store_not_match.is_some(), "{refused:?}");
+    let rejected = second.raw_put(put.clone()).await.unwrap().into_inner().region_error.unwrap();
+    assert!(rejected.store_not_match.is_some(), "{rejected:?}");
     let done = second.raw_put(for_store(first, put)).await.unwrap().into_inner();
     assert_eq!((done.region_error, &done.error[..]), (None, ""));
 
@@ -51,13 +51,13 @@ async fn a_store_passes_calls_and_streams_on_to_the_one_that_is_named() {
         ..Default::default()
     };
     let batches = for_store(first, tokio_stream::iter([batch]));
-    let mut answers = second.batch_commands(batches).await.unwrap().into_inner();
-    let answer = answers.message().await.unwrap().unwrap();
-    assert!(matches!(&answer.responses[0].cmd, Some(Reply::RawGet(found)) if found.value == "v"));
+    let mut responses = second.batch_commands(batches).await.unwrap().into_inner();
+    let response = responses.message().await.unwrap().unwrap();
+    assert!(matches!(&response.responses[0].cmd, Some(Reply::RawGet(found)) if found.value == "v"));
 
     // The store does not forward to addresses outside the cluster, such as this test's own socket.
     let other = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = other.local_addr().unwrap().to_string();
-    let refused = second.raw_get(for_store(&address, get)).await.unwrap_err();
-    assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
+    let rejected = second.raw_get(for_store(&address, get)).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::InvalidArgument, "{rejected}");
 }

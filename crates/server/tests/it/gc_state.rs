@@ -10,19 +10,19 @@ use types::ApiMode;
 use crate::common::{cluster, dial, header, http, pd};
 
 /// Returns the scope that PD's client uses for the whole cluster.
-fn everything() -> Option<pdpb::KeyspaceScope> {
+fn cluster_scope() -> Option<pdpb::KeyspaceScope> {
     let keyspace = Some(pdpb::keyspace_scope::Keyspace::KeyspaceId(u32::MAX));
     Some(pdpb::KeyspaceScope { keyspace })
 }
 
 async fn advance_txn(server: &Server, target: u64) -> pdpb::AdvanceTxnSafePointResponse {
-    let (header, keyspace_scope) = (header(server), everything());
+    let (header, keyspace_scope) = (header(server), cluster_scope());
     let request = pdpb::AdvanceTxnSafePointRequest { header, keyspace_scope, target };
     pd(server).await.advance_txn_safe_point(request).await.unwrap().into_inner()
 }
 
 async fn advance_gc(server: &Server, target: u64) -> pdpb::AdvanceGcSafePointResponse {
-    let (header, keyspace_scope) = (header(server), everything());
+    let (header, keyspace_scope) = (header(server), cluster_scope());
     let request = pdpb::AdvanceGcSafePointRequest { header, keyspace_scope, target };
     pd(server).await.advance_gc_safe_point(request).await.unwrap().into_inner()
 }
@@ -30,7 +30,7 @@ async fn advance_gc(server: &Server, target: u64) -> pdpb::AdvanceGcSafePointRes
 async fn set_barrier(server: &Server, id: &str, at: u64) -> pdpb::SetGcBarrierResponse {
     let request = pdpb::SetGcBarrierRequest {
         header: header(server),
-        keyspace_scope: everything(),
+        keyspace_scope: cluster_scope(),
         barrier_id: id.to_owned(),
         barrier_ts: at,
         ttl_seconds: 3600,
@@ -44,25 +44,25 @@ async fn states(server: &Server) -> Vec<pdpb::GcState> {
     pd(server).await.get_all_keyspaces_gc_states(request).await.unwrap().into_inner().gc_states
 }
 
-fn refused(header: Option<pdpb::ResponseHeader>) -> String {
+fn error_message(header: Option<pdpb::ResponseHeader>) -> String {
     header.unwrap().error.expect("request should be rejected").message
 }
 
 #[tokio::test]
-async fn a_barrier_holds_both_safe_points_until_it_is_taken_away() {
+async fn barrier_blocks_both_safe_points_until_deleted() {
     let server = cluster(ApiMode::V1).await;
     let barrier = set_barrier(&server, "backup", 100).await.new_barrier_info.unwrap();
     assert_eq!((&barrier.barrier_id[..], barrier.barrier_ts), ("backup", 100));
     let held = advance_txn(&server, 200).await;
     assert_eq!((held.old_txn_safe_point, held.new_txn_safe_point), (0, 100));
     assert!(held.blocker_description.contains("backup"), "{held:?}");
-    assert!(refused(advance_gc(&server, 101).await.header).contains("txn safe point"));
+    assert!(error_message(advance_gc(&server, 101).await.header).contains("txn safe point"));
     assert_eq!(advance_gc(&server, 100).await.new_gc_safe_point, 100);
-    assert!(refused(set_barrier(&server, "late", 99).await.header).contains("too late"));
+    assert!(error_message(set_barrier(&server, "late", 99).await.header).contains("too late"));
 
     let found = states(&server).await;
     assert_eq!((found[0].txn_safe_point, found[0].gc_safe_point), (100, 100));
-    assert_eq!(found[0].keyspace_scope, everything());
+    assert_eq!(found[0].keyspace_scope, cluster_scope());
     assert_eq!(found[0].gc_barriers.len(), 1);
 
     let (status, shown) =
@@ -76,7 +76,7 @@ async fn a_barrier_holds_both_safe_points_until_it_is_taken_away() {
     assert_eq!(http(server.ready().scheduler, "DELETE", path, "").await.0, 200);
     let free = advance_txn(&server, 200).await;
     assert_eq!((free.new_txn_safe_point, &free.blocker_description[..]), (200, ""));
-    assert!(refused(advance_txn(&server, 150).await.header).contains("can't go back"));
+    assert!(error_message(advance_txn(&server, 150).await.header).contains("can't go back"));
 
     set_barrier(&server, "cdc", 300).await;
     let request = pdpb::DeleteGcBarrierRequest {
@@ -90,18 +90,19 @@ async fn a_barrier_holds_both_safe_points_until_it_is_taken_away() {
 }
 
 #[tokio::test]
-async fn older_workers_move_the_same_safe_points() {
+async fn legacy_gc_worker_advances_same_safe_points() {
     let server = cluster(ApiMode::V1).await;
     set_barrier(&server, "backup", 100).await;
     // A legacy GC worker asks for the minimum service safe point, saves it under the etcd key that
     // transactions check, and then advances the GC safe point.
-    let wish = pdpb::UpdateServiceGcSafePointRequest {
+    let request = pdpb::UpdateServiceGcSafePointRequest {
         header: header(&server),
         service_id: "gc_worker".into(),
         ttl: i64::MAX,
         safe_point: 200,
     };
-    let allowed = pd(&server).await.update_service_gc_safe_point(wish).await.unwrap().into_inner();
+    let allowed =
+        pd(&server).await.update_service_gc_safe_point(request).await.unwrap().into_inner();
     assert_eq!(allowed.min_safe_point, 100);
     let mut etcd = KvClient::new(dial(server.ready().scheduler).await);
     let key = "/tidb/store/gcworker/saved_safe_point";

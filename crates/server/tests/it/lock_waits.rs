@@ -51,13 +51,13 @@ impl Client {
     }
 
     async fn send(&self, request: PessimisticLockRequest) -> PessimisticLockResponse {
-        let answer = self.client.clone().kv_pessimistic_lock(request).await.unwrap().into_inner();
-        assert_eq!(answer.region_error, None);
-        answer
+        let response = self.client.clone().kv_pessimistic_lock(request).await.unwrap().into_inner();
+        assert_eq!(response.region_error, None);
+        response
     }
 
     /// Sends a lock request in a background task.
-    fn begin(
+    fn spawn_request(
         &self,
         request: PessimisticLockRequest,
     ) -> tokio::task::JoinHandle<PessimisticLockResponse> {
@@ -80,8 +80,8 @@ impl Client {
             for_update_ts: start_ts,
             keys,
         };
-        let answer = self.client.clone().kv_pessimistic_rollback(request).await.unwrap();
-        assert_eq!(answer.into_inner().errors, []);
+        let response = self.client.clone().kv_pessimistic_rollback(request).await.unwrap();
+        assert_eq!(response.into_inner().errors, []);
     }
 
     /// Prewrites and commits `value` to the already locked key `a`.
@@ -103,8 +103,8 @@ impl Client {
             pessimistic_actions: vec![PessimisticAction::DoPessimisticCheck.into()],
             ..PrewriteRequest::default()
         };
-        let answer = self.client.clone().kv_prewrite(request).await.unwrap().into_inner();
-        assert_eq!((answer.region_error, answer.errors), (None, vec![]));
+        let response = self.client.clone().kv_prewrite(request).await.unwrap().into_inner();
+        assert_eq!((response.region_error, response.errors), (None, vec![]));
         let request = CommitRequest {
             context: Some(self.context.clone()),
             start_version: start_ts,
@@ -112,13 +112,13 @@ impl Client {
             commit_version: commit_ts,
             ..CommitRequest::default()
         };
-        let answer = self.client.clone().kv_commit(request).await.unwrap().into_inner();
-        assert_eq!((answer.region_error, answer.error), (None, None));
+        let response = self.client.clone().kv_commit(request).await.unwrap().into_inner();
+        assert_eq!((response.region_error, response.error), (None, None));
     }
 }
 
 /// Waits until the deadlock detector's wait-for graph has exactly `count` entries.
-async fn until_waiting(server: &server::Server, count: usize) {
+async fn wait_for_waiters(server: &server::Server, count: usize) {
     let mut detector = DeadlockClient::new(dial(server.ready().store()).await);
     loop {
         let waiting = detector.get_wait_for_entries(WaitForEntriesRequest {}).await.unwrap();
@@ -130,31 +130,31 @@ async fn until_waiting(server: &server::Server, count: usize) {
 }
 
 #[tokio::test]
-async fn who_waits_gets_the_lock_when_it_is_given_up() {
+async fn waiter_acquires_released_lock() {
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
     client.lock(10, "a").await;
-    let waits = client.begin(client.request(20, 20, "a"));
-    until_waiting(&server, 1).await;
+    let waiter = client.spawn_request(client.request(20, 20, "a"));
+    wait_for_waiters(&server, 1).await;
     client.rollback(10, "a").await;
-    assert_eq!(waits.await.unwrap().errors, []);
-    until_waiting(&server, 0).await;
+    assert_eq!(waiter.await.unwrap().errors, []);
+    wait_for_waiters(&server, 0).await;
     let locked =
         client.send(PessimisticLockRequest { wait_timeout: -1, ..client.request(30, 30, "a") });
     assert_eq!(locked.await.errors[0].locked.as_ref().unwrap().lock_version, 20);
 }
 
 #[tokio::test]
-async fn who_waits_learns_what_was_committed_or_locks_it_all_the_same() {
+async fn waiter_gets_conflict_or_force_locks_after_commit() {
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
     client.lock(10, "a").await;
-    let normal = client.begin(client.request(20, 20, "a"));
-    let forced = client.begin(PessimisticLockRequest {
+    let normal = client.spawn_request(client.request(20, 20, "a"));
+    let forced = client.spawn_request(PessimisticLockRequest {
         wake_up_mode: PessimisticLockWakeUpMode::WakeUpModeForceLock.into(),
         ..client.request(30, 30, "a")
     });
-    until_waiting(&server, 2).await;
+    wait_for_waiters(&server, 2).await;
     client.commit((10, 10, 40), "1".into()).await;
     let conflict = normal.await.unwrap().errors.remove(0).conflict.unwrap();
     assert_eq!(conflict.conflict_commit_ts, 40);
@@ -166,7 +166,7 @@ async fn who_waits_learns_what_was_committed_or_locks_it_all_the_same() {
 }
 
 #[tokio::test]
-async fn nobody_waits_longer_than_he_wants() {
+async fn lock_wait_respects_timeout() {
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
     client.lock(10, "a").await;
@@ -177,11 +177,11 @@ async fn nobody_waits_longer_than_he_wants() {
         // Only a request that waited reports how long the lock has been unchanged.
         assert_eq!(0 < locked.duration_to_last_update_ms, wait_timeout == 5);
     }
-    until_waiting(&server, 0).await;
+    wait_for_waiters(&server, 0).await;
 }
 
 #[tokio::test]
-async fn a_wait_ends_with_the_ttl_of_the_primary_lock() {
+async fn lock_wait_ends_when_primary_ttl_expires() {
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
     let request = pdpb::GetMinTsRequest { header: header(&server) };
@@ -222,13 +222,13 @@ async fn a_wait_ends_with_the_ttl_of_the_primary_lock() {
 }
 
 #[tokio::test]
-async fn who_would_close_a_circle_is_told_so_at_once() {
+async fn deadlock_is_reported_immediately() {
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
     client.lock(10, "a").await;
     client.lock(20, "b").await;
-    let waits = client.begin(client.request(10, 10, "b"));
-    until_waiting(&server, 1).await;
+    let waiter = client.spawn_request(client.request(10, 10, "b"));
+    wait_for_waiters(&server, 1).await;
     let deadlock =
         client.send(client.request(20, 20, "a")).await.errors.remove(0).deadlock.unwrap();
     assert_eq!((deadlock.lock_ts, &deadlock.lock_key[..]), (10, &b"a"[..]));
@@ -237,11 +237,11 @@ async fn who_would_close_a_circle_is_told_so_at_once() {
     assert_eq!(chain, [(10, 20), (20, 10)]);
     assert_eq!(deadlock.deadlock_key_hash, deadlock.wait_chain[0].key_hash);
     client.rollback(20, "b").await;
-    assert_eq!(waits.await.unwrap().errors, []);
+    assert_eq!(waiter.await.unwrap().errors, []);
 }
 
 #[tokio::test]
-async fn the_detector_answers_other_stores_and_forgets_who_has_gone() {
+async fn detector_serves_remote_stores_and_drops_edges_on_disconnect() {
     let server = cluster(ApiMode::V1).await;
     let edge = |txn, wait_for_txn| DeadlockRequest {
         tp: DeadlockRequestType::Detect.into(),
@@ -251,21 +251,21 @@ async fn the_detector_answers_other_stores_and_forgets_who_has_gone() {
     let mut detector = DeadlockClient::new(dial(server.ready().store()).await);
     let (first, requests) = tokio::sync::mpsc::channel(4);
     let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
-    let mut answers = detector.detect(requests).await.unwrap().into_inner();
+    let mut responses = detector.detect(requests).await.unwrap().into_inner();
     first.send(edge(1, 2)).await.unwrap();
     first.send(edge(2, 3)).await.unwrap();
     first.send(edge(3, 1)).await.unwrap();
-    let found = answers.message().await.unwrap().unwrap();
+    let found = responses.message().await.unwrap().unwrap();
     assert_eq!(found.wait_chain.len(), 3);
     assert_eq!(found.entry.unwrap().txn, 3);
-    until_waiting(&server, 2).await;
-    drop((first, answers));
-    until_waiting(&server, 0).await;
+    wait_for_waiters(&server, 2).await;
+    drop((first, responses));
+    wait_for_waiters(&server, 0).await;
 }
 
 /// Every client increments the same key under a pessimistic lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_clients_of_one_key_all_have_their_turn() {
+async fn all_clients_make_progress_on_contended_key() {
     const CLIENTS: u64 = 24;
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
@@ -281,13 +281,13 @@ async fn many_clients_of_one_key_all_have_their_turn() {
                 let for_update_ts = now();
                 let mut request = client.request(start_ts, for_update_ts, "a");
                 (request.return_values, request.is_first_lock) = (true, true);
-                let answer = client.send(request).await;
-                if let Some(error) = answer.errors.first() {
+                let response = client.send(request).await;
+                if let Some(error) = response.errors.first() {
                     // Retry after a write conflict or a lock wait timeout.
                     assert!(error.conflict.is_some() || error.locked.is_some(), "{error:?}");
                     continue;
                 }
-                let before = std::str::from_utf8(&answer.values[0]).unwrap().parse().unwrap_or(0);
+                let before = std::str::from_utf8(&response.values[0]).unwrap().parse().unwrap_or(0);
                 let after: u64 = before + 1;
                 let commit_ts = now();
                 client.commit((start_ts, for_update_ts, commit_ts), after.to_string()).await;
@@ -303,7 +303,7 @@ async fn many_clients_of_one_key_all_have_their_turn() {
 }
 
 #[tokio::test]
-async fn a_rollback_without_keys_ends_all_locks_of_its_transaction() {
+async fn rollback_without_keys_releases_all_transaction_locks() {
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
     for key in ["a", "b", "c"] {
@@ -321,7 +321,7 @@ async fn a_rollback_without_keys_ends_all_locks_of_its_transaction() {
 }
 
 #[tokio::test]
-async fn a_shared_lock_can_be_taken_and_committed() {
+async fn shared_lock_can_be_acquired_and_prewritten() {
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
     let mut request = client.request(10, 10, "a");
@@ -338,20 +338,20 @@ async fn a_shared_lock_can_be_taken_and_committed() {
         pessimistic_actions: vec![PessimisticAction::DoPessimisticCheck.into()],
         ..PrewriteRequest::default()
     };
-    let answer = client.client.clone().kv_prewrite(request).await.unwrap().into_inner();
-    assert_eq!((answer.region_error, answer.errors), (None, vec![]));
+    let response = client.client.clone().kv_prewrite(request).await.unwrap().into_inner();
+    assert_eq!((response.region_error, response.errors), (None, vec![]));
 }
 
 #[tokio::test]
-async fn a_forced_lock_that_waits_in_vain_has_a_result_too() {
+async fn timed_out_force_lock_returns_failed_result() {
     let server = cluster(ApiMode::V1).await;
     let client = client(&server).await;
     client.lock(10, "a").await;
     let mut request = client.request(20, 20, "a");
     request.set_wake_up_mode(PessimisticLockWakeUpMode::WakeUpModeForceLock);
     (request.wait_timeout, request.is_first_lock) = (1, true);
-    let answer = client.send(request).await;
-    assert!(answer.errors[0].locked.is_some(), "{answer:?}");
-    let results: Vec<_> = answer.results.iter().map(|result| result.r#type()).collect();
+    let response = client.send(request).await;
+    assert!(response.errors[0].locked.is_some(), "{response:?}");
+    let results: Vec<_> = response.results.iter().map(|result| result.r#type()).collect();
     assert_eq!(results, [PessimisticLockKeyResultType::LockResultFailed]);
 }

@@ -3,7 +3,9 @@
 
 #![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
+mod address_changes;
 mod api_mode;
+mod authorization;
 mod common;
 mod connections;
 mod coprocessor;
@@ -13,18 +15,16 @@ mod gc_state;
 mod lock_waits;
 mod members;
 mod members_of_pd;
-mod moves;
-mod order;
 mod pd;
 mod pd_http;
-mod place;
 mod placement;
 mod raw;
 mod reads;
+mod registration;
 mod resolved_ts;
 mod restored;
-mod rights;
 mod sql;
+mod startup_order;
 mod txn;
 mod txn_gc;
 mod txn_ranges;

@@ -40,28 +40,33 @@ pub(crate) async fn members(server: &Server) -> pdpb::GetMembersResponse {
 }
 
 /// Waits until all `servers` report the same member list and agree that one of them is the leader.
-pub(crate) async fn agree(servers: &[&Server]) -> pdpb::GetMembersResponse {
+pub(crate) async fn wait_for_agreement(servers: &[&Server]) -> pdpb::GetMembersResponse {
     loop {
-        let said = futures_util::future::join_all(servers.iter().map(|server| members(server)));
-        let said = said.await;
-        let all: BTreeSet<&str> = said[0]
+        let responses =
+            futures_util::future::join_all(servers.iter().map(|server| members(server)));
+        let responses = responses.await;
+        let all: BTreeSet<&str> = responses[0]
             .members
             .iter()
             .flat_map(|member| &member.client_urls)
             .map(|url| &url[..])
             .collect();
-        let leader = said[0].leader.as_ref().map(|leader| &leader.client_urls[0][..]);
-        let here = servers.iter().map(|server| url(server)).any(|url| leader == Some(&url));
-        if said.iter().all(|answer| *answer == said[0]) && here && servers.len() <= all.len() {
-            return said.into_iter().next().unwrap();
+        let leader = responses[0].leader.as_ref().map(|leader| &leader.client_urls[0][..]);
+        let leader_is_listed =
+            servers.iter().map(|server| url(server)).any(|url| leader == Some(&url));
+        if responses.iter().all(|response| *response == responses[0])
+            && leader_is_listed
+            && servers.len() <= all.len()
+        {
+            return responses.into_iter().next().unwrap();
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Returns the name of the member `named`, as reported by `observer`.
-pub(crate) async fn name_of(knows: &Server, named: &Server) -> String {
-    let members = members(knows).await.members.into_iter();
+pub(crate) async fn name_of(observer: &Server, named: &Server) -> String {
+    let members = members(observer).await.members.into_iter();
     let mut members = members.filter(|member| member.client_urls[0] == url(named));
     members.next().unwrap().name
 }
@@ -77,17 +82,17 @@ pub(crate) fn address(test: u8, host: u8) -> String {
 }
 
 /// Starts three members, and returns them with the leader first.
-pub(crate) async fn three(test: u8) -> [Server; 3] {
+pub(crate) async fn start_three(test: u8) -> [Server; 3] {
     let addr = |host| address(test, host);
     let first = start(&addr(1), |_| {}).await.unwrap();
     let join = |config: &mut Config| config.scheduler.join = vec![addr(1)];
     let second = start(&addr(2), join).await.unwrap();
     let third = start(&addr(3), join).await.unwrap();
-    let known = agree(&[&first, &second, &third]).await;
+    let known = wait_for_agreement(&[&first, &second, &third]).await;
     assert_eq!(known.members.len(), 3);
     // Wait until all members are voters, because a learner cannot replace the leader.
     let client = Scheduler::new([addr(1)], Duration::from_secs(60)).unwrap();
-    while !client.introduce().await.unwrap().learners.is_empty() {}
+    while !client.describe_members().await.unwrap().learners.is_empty() {}
     let mut members = [first, second, third];
     // On a slow machine, leadership may have moved to another member.
     let leader = known.leader.unwrap().client_urls;
@@ -97,8 +102,8 @@ pub(crate) async fn three(test: u8) -> [Server; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_member_says_who_leads_and_the_leader_alone_answers() {
-    let [first, second, third] = three(2).await;
+async fn all_members_report_leader_and_followers_reject_requests() {
+    let [first, second, third] = start_three(2).await;
     let known = members(&first).await;
     let ids: BTreeSet<u64> = known.members.iter().map(|member| member.member_id).collect();
     let names: BTreeSet<&String> = known.members.iter().map(|member| &member.name).collect();
@@ -106,8 +111,8 @@ async fn every_member_says_who_leads_and_the_leader_alone_answers() {
     for follower in [&second, &third] {
         assert_eq!(members(follower).await, known);
         let request = pdpb::AllocIdRequest { header: header(follower), count: 1 };
-        let refused = pd(follower).await.alloc_id(request).await.unwrap_err();
-        assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "not leader"));
+        let rejected = pd(follower).await.alloc_id(request).await.unwrap_err();
+        assert_eq!((rejected.code(), rejected.message()), (Code::Unavailable, "not leader"));
         let (status, body) =
             http(follower.ready().scheduler, "GET", "/pd/api/v1/members", "").await;
         assert_eq!(status, 200);
@@ -117,8 +122,8 @@ async fn every_member_says_who_leads_and_the_leader_alone_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn followers_pass_on_what_is_for_the_leader() {
-    let [first, second, third] = three(4).await;
+async fn followers_forward_requests_to_leader() {
+    let [first, second, third] = start_three(4).await;
     drop(bootstrap(&first).await);
     let alloc = |host: String| {
         let body = pdpb::AllocIdRequest { header: header(&second), count: 1 };
@@ -128,9 +133,9 @@ async fn followers_pass_on_what_is_for_the_leader() {
     };
     let mut pd = pd(&second).await;
     assert_ne!(pd.alloc_id(alloc(url(&first))).await.unwrap().into_inner().id, 0);
-    let refused = pd.alloc_id(alloc(url(&third))).await.unwrap_err();
-    assert_eq!(refused.code(), Code::InvalidArgument);
-    assert!(refused.message().contains("not leader"), "{refused}");
+    let rejected = pd.alloc_id(alloc(url(&third))).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::InvalidArgument);
+    assert!(rejected.message().contains("not leader"), "{rejected}");
 
     let change = r#"{"max-replicas": 5}"#;
     let path = "/pd/api/v1/config/replicate";
@@ -142,22 +147,22 @@ async fn followers_pass_on_what_is_for_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_removed_without_ever_having_had_a_vote_hears_of_it() {
-    let [first, second, third] = three(5).await;
+async fn removed_learner_is_notified() {
+    let [first, second, third] = start_three(5).await;
     let join = |config: &mut Config| config.scheduler.join = vec![address(5, 1)];
     let fourth = start(&address(5, 4), join).await.unwrap();
-    agree(&[&first, &second, &third, &fourth]).await;
+    wait_for_agreement(&[&first, &second, &third, &fourth]).await;
     let path = format!("/pd/api/v1/members/name/{}", name_of(&second, &fourth).await);
     assert_eq!(http(second.ready().scheduler, "DELETE", &path, "").await.0, 200);
     assert_eq!(fourth.stopped().await.code, types::Code::MemberGone);
-    assert_eq!(agree(&[&first, &second, &third]).await.members.len(), 3);
+    assert_eq!(wait_for_agreement(&[&first, &second, &third]).await.members.len(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn first_members_agree_on_one_cluster_and_find_it_again() {
+async fn initial_members_form_one_cluster_and_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let addresses: Vec<String> = (1..=3).map(|host| address(3, host)).collect();
-    let begin = |addr: &String, data: &Path| {
+    let start_member = |addr: &String, data: &Path| {
         let (addr, data, all) = (addr.clone(), data.to_owned(), addresses.clone());
         async move {
             let change = |config: &mut Config| {
@@ -169,13 +174,13 @@ async fn first_members_agree_on_one_cluster_and_find_it_again() {
     };
     let mut cluster = None;
     for _ in 0..2 {
-        let folders: Vec<_> = (1..=3).map(|nth| dir.path().join(format!("{nth}"))).collect();
+        let data_dirs: Vec<_> = (1..=3).map(|nth| dir.path().join(format!("{nth}"))).collect();
         let (first, second, third) = tokio::join!(
-            begin(&addresses[0], &folders[0]),
-            begin(&addresses[1], &folders[1]),
-            begin(&addresses[2], &folders[2]),
+            start_member(&addresses[0], &data_dirs[0]),
+            start_member(&addresses[1], &data_dirs[1]),
+            start_member(&addresses[2], &data_dirs[2]),
         );
-        agree(&[&first, &second, &third]).await;
+        wait_for_agreement(&[&first, &second, &third]).await;
         let ids = [&first, &second, &third].map(|server| server.ready().cluster_id);
         assert_eq!(ids, [*cluster.get_or_insert(ids[0]); 3]);
         for server in [first, second, third] {

@@ -21,12 +21,12 @@ use types::{ApiMode, TimeStamp};
 
 use crate::{
     common::{header, http, http_with, pd},
-    members::{address, agree, name_of, start, three, url},
+    members::{address, name_of, start, start_three, url, wait_for_agreement},
     placement::bootstrap,
 };
 
 /// Deadline for a graceful shutdown.
-const PATIENCE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes the leader resign, and moves the new leader to the front of `servers`.
 async fn resign(servers: &mut [Server; 3]) {
@@ -34,7 +34,7 @@ async fn resign(servers: &mut [Server; 3]) {
     let path = "/pd/api/v1/leader/resign";
     assert_eq!(http(servers[0].ready().scheduler, "POST", path, "").await.0, 200);
     let leader = loop {
-        let leader = agree(&Vec::from_iter(servers.iter())).await.leader.unwrap();
+        let leader = wait_for_agreement(&Vec::from_iter(servers.iter())).await.leader.unwrap();
         if leader.client_urls[0] != old {
             break leader.client_urls[0].clone();
         }
@@ -58,7 +58,7 @@ fn for_host<T>(message: T, host: &str) -> Request<T> {
 
 /// Fetches a timestamp from `server` on a new stream. If `host` is given, asks for the stream to be
 /// forwarded to that member.
-async fn draw(server: &Server, host: Option<&str>) -> Result<TimeStamp, Status> {
+async fn fetch_ts(server: &Server, host: Option<&str>) -> Result<TimeStamp, Status> {
     let request = pdpb::TsoRequest { header: header(server), count: 1, ..Default::default() };
     // Keep the request stream open, as a real client does.
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
@@ -66,10 +66,11 @@ async fn draw(server: &Server, host: Option<&str>) -> Result<TimeStamp, Status> 
         Some(host) => for_host(requests, host),
         None => Request::new(requests),
     };
-    let answer = pd(server).await.tso(requests).await?.into_inner().message().await?;
-    let drawn = answer.expect("TSO stream should not end without an error").timestamp.unwrap();
+    let response = pd(server).await.tso(requests).await?.into_inner().message().await?;
+    let timestamp =
+        response.expect("TSO stream should not end without an error").timestamp.unwrap();
     let part = |number: i64| u64::try_from(number).unwrap();
-    Ok(TimeStamp::compose(part(drawn.physical), part(drawn.logical)))
+    Ok(TimeStamp::compose(part(timestamp.physical), part(timestamp.logical)))
 }
 
 async fn alloc_id(server: &Server) -> Result<u64, Status> {
@@ -79,25 +80,25 @@ async fn alloc_id(server: &Server) -> Result<u64, Status> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_client_leader_change() {
-    let servers = three(7).await;
+    let servers = start_three(7).await;
     let urls = BTreeSet::from_iter(servers.iter().map(url));
     let client = client(&servers).await;
     let before = client.timestamp().await.unwrap();
     let [leader, second, third] = servers;
     drop(leader);
     assert!(before < client.timestamp().await.unwrap());
-    let known = agree(&[&second, &third]).await.members;
+    let known = wait_for_agreement(&[&second, &third]).await.members;
     let known = known.into_iter().flat_map(|member| member.client_urls);
     assert_eq!(BTreeSet::from_iter(known), urls);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_leader_transfer_and_move_cluster() {
-    let mut servers = three(8).await;
+    let mut servers = start_three(8).await;
     let client = client(&servers).await;
     let (stop, stopped) = watch::channel(false);
     let clock = client.clone();
-    let drawing = tokio::spawn(async move {
+    let fetcher = tokio::spawn(async move {
         let mut latest = TimeStamp::default();
         while !*stopped.borrow() {
             let next = clock.timestamp().await.unwrap();
@@ -122,21 +123,23 @@ async fn test_leader_transfer_and_move_cluster() {
     for server in servers {
         assert_eq!(server.stopped().await.code, types::Code::MemberGone);
     }
-    assert_eq!(agree(&Vec::from_iter(&newer)).await.members.len(), 3);
+    assert_eq!(wait_for_agreement(&Vec::from_iter(&newer)).await.members.len(), 3);
     stop.send_replace(true);
-    assert!(drawing.await.unwrap() < client.timestamp().await.unwrap());
+    assert!(fetcher.await.unwrap() < client.timestamp().await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_tso_follower_proxy() {
-    let servers = &three(9).await;
+    let servers = &start_three(9).await;
     let leader = &url(&servers[0]);
     let workers = (0..8).map(|worker| async move {
         let (mut latest, mut rounds) = (TimeStamp::default(), 0);
         for _ in 0..20 {
             // On a slow machine, leadership may have moved to another member.
-            let Ok(proxied) = draw(&servers[1 + worker % 2], Some(leader)).await else { continue };
-            let Ok(direct) = draw(&servers[0], None).await else { continue };
+            let Ok(proxied) = fetch_ts(&servers[1 + worker % 2], Some(leader)).await else {
+                continue;
+            };
+            let Ok(direct) = fetch_ts(&servers[0], None).await else { continue };
             assert!(latest < proxied && proxied < direct, "{latest} {proxied} {direct}");
             (latest, rounds) = (direct, rounds + 1);
         }
@@ -148,27 +151,27 @@ async fn test_tso_follower_proxy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_get_tso_by_follower_forwarding1() {
-    let servers = three(10).await;
-    let direct = draw(&servers[0], None).await.unwrap();
-    let forwarded = draw(&servers[1], Some(&url(&servers[0]))).await.unwrap();
+    let servers = start_three(10).await;
+    let direct = fetch_ts(&servers[0], None).await.unwrap();
+    let forwarded = fetch_ts(&servers[1], Some(&url(&servers[0]))).await.unwrap();
     assert!(direct < forwarded);
-    assert!(forwarded < draw(&servers[0], None).await.unwrap());
+    assert!(forwarded < fetch_ts(&servers[0], None).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_get_tso_by_follower_forwarding2() {
-    let mut servers = three(11).await;
+    let mut servers = start_three(11).await;
     let old = url(&servers[0]);
-    let before = draw(&servers[1], Some(&old)).await.unwrap();
+    let before = fetch_ts(&servers[1], Some(&old)).await.unwrap();
     resign(&mut servers).await;
-    let refused = draw(&servers[1], Some(&old)).await.unwrap_err();
-    assert!(refused.message().contains("not leader"), "{refused}");
-    assert!(before < draw(&servers[1], Some(&url(&servers[0]))).await.unwrap());
+    let rejected = fetch_ts(&servers[1], Some(&old)).await.unwrap_err();
+    assert!(rejected.message().contains("not leader"), "{rejected}");
+    assert!(before < fetch_ts(&servers[1], Some(&url(&servers[0]))).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_get_region_by_follower_forwarding() {
-    let servers = three(12).await;
+    let servers = start_three(12).await;
     drop(bootstrap(&servers[0]).await);
     let header = header(&servers[1]);
     let get = pdpb::GetRegionRequest { header, region_key: "a".into(), need_buckets: false };
@@ -179,7 +182,7 @@ async fn test_get_region_by_follower_forwarding() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_get_region_from_follower() {
-    let servers = three(13).await;
+    let servers = start_three(13).await;
     drop(bootstrap(&servers[0]).await);
     let mut pd = pd(&servers[1]).await;
     let get = || {
@@ -191,9 +194,9 @@ async fn test_get_region_from_follower() {
     let found = loop {
         let mut request = get();
         request.metadata_mut().insert("pd-allow-follower-handle", "".parse().unwrap());
-        let answer = pd.get_region(request).await.unwrap().into_inner();
-        match answer.header.as_ref().unwrap().error.clone() {
-            None => break answer,
+        let response = pd.get_region(request).await.unwrap().into_inner();
+        match response.header.as_ref().unwrap().error.clone() {
+            None => break response,
             // The follower may not have applied the region yet, in which case it tells the client
             // to ask the leader.
             Some(error) => assert_eq!(error.r#type(), pdpb::ErrorType::RegionNotFound),
@@ -204,52 +207,52 @@ async fn test_get_region_from_follower() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_retry_on_leader_change() {
-    let mut servers = three(14).await;
+    let mut servers = start_three(14).await;
     let (stop, stopped) = watch::channel(false);
     let follower = servers[1].ready().scheduler;
-    let asking = tokio::spawn(async move {
-        let mut asked = 0;
+    let poller = tokio::spawn(async move {
+        let mut requests = 0;
         while !*stopped.borrow() {
             let (status, body) = http(follower, "GET", "/pd/api/v1/health", "").await;
             assert_eq!(status, 200, "{body}");
             let health: serde_json::Value = serde_json::from_str(&body).unwrap();
             assert_eq!(health.as_array().unwrap().len(), 3);
-            asked += 1;
+            requests += 1;
         }
-        asked
+        requests
     });
     for _ in 0..3 {
         resign(&mut servers).await;
     }
     stop.send_replace(true);
-    assert_ne!(asking.await.unwrap(), 0);
+    assert_ne!(poller.await.unwrap(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_request_follower() {
-    let servers = three(15).await;
-    let refused = draw(&servers[1], None).await.unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "not leader"));
+    let servers = start_three(15).await;
+    let rejected = fetch_ts(&servers[1], None).await.unwrap_err();
+    assert_eq!((rejected.code(), rejected.message()), (Code::Unavailable, "not leader"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_reject_unknown_forwarded_host() {
-    let servers = three(16).await;
-    let nobody = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let host = format!("http://{}", nobody.local_addr().unwrap());
+    let servers = start_three(16).await;
+    let non_member = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let host = format!("http://{}", non_member.local_addr().unwrap());
     let all = pdpb::GetAllStoresRequest { header: header(&servers[0]), ..Default::default() };
     for server in &servers {
-        let refused = pd(server).await.get_all_stores(for_host(all.clone(), &host)).await;
-        assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument);
-        assert_eq!(draw(server, Some(&host)).await.unwrap_err().code(), Code::InvalidArgument);
+        let rejected = pd(server).await.get_all_stores(for_host(all.clone(), &host)).await;
+        assert_eq!(rejected.unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(fetch_ts(server, Some(&host)).await.unwrap_err().code(), Code::InvalidArgument);
     }
-    let dialled = tokio::time::timeout(Duration::ZERO, nobody.accept()).await;
+    let dialled = tokio::time::timeout(Duration::ZERO, non_member.accept()).await;
     assert!(dialled.is_err(), "server should not connect to an address that is not a member's");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_monotonic_id() {
-    let mut servers = three(17).await;
+    let mut servers = start_three(17).await;
     let mut latest = 0;
     for _ in 0..3 {
         for _ in 0..10 {
@@ -263,19 +266,19 @@ async fn test_monotonic_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_get_gc_state_rejects_old_leader_after_transfer() {
-    let mut servers = three(18).await;
+    let mut servers = start_three(18).await;
     drop(bootstrap(&servers[0]).await);
     let old = pd(&servers[0]).await;
     let request = pdpb::GetGcStateRequest { header: header(&servers[0]), ..Default::default() };
-    let asked = async |request| old.clone().get_gc_state(request).await;
-    assert!(asked(request.clone()).await.is_ok());
+    let get_state = async |request| old.clone().get_gc_state(request).await;
+    assert!(get_state(request.clone()).await.is_ok());
     resign(&mut servers).await;
-    assert_eq!(asked(request).await.unwrap_err().message(), "not leader");
+    assert_eq!(get_state(request).await.unwrap_err().message(), "not leader");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_deleted_pd_joins_previous_cluster() {
-    let [first, second, third] = three(20).await;
+    let [first, second, third] = start_three(20).await;
     let path = format!("/pd/api/v1/members/name/{}", name_of(&first, &third).await);
     assert_eq!(http(first.ready().scheduler, "DELETE", &path, "").await.0, 200);
     drop(third);
@@ -290,83 +293,83 @@ async fn test_deleted_pd_joins_previous_cluster() {
     };
     let fourth = begin().await.unwrap();
     let client = Scheduler::new([url(&first)], Duration::from_secs(60)).unwrap();
-    while !client.introduce().await.unwrap().learners.is_empty() {}
+    while !client.describe_members().await.unwrap().learners.is_empty() {}
     let name = name_of(&first, &fourth).await;
     let path = format!("/pd/api/v1/members/name/{name}");
     assert_eq!(http(first.ready().scheduler, "DELETE", &path, "").await.0, 200);
     assert_eq!(fourth.stopped().await.code, types::Code::MemberGone);
-    fourth.shutdown(PATIENCE).await;
+    fourth.shutdown(SHUTDOWN_TIMEOUT).await;
     let code = match begin().await {
         Ok(server) => server.stopped().await.code,
         Err(error) => error.code(),
     };
     assert_eq!(code, types::Code::MemberGone);
-    assert_eq!(agree(&[&first, &second]).await.members.len(), 2);
+    assert_eq!(wait_for_agreement(&[&first, &second]).await.members.len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_failed_pd_joins_previous_cluster() {
-    let [first, second, third] = three(21).await;
+    let [first, second, third] = start_three(21).await;
     let lost = url(&third).replace("http://", "");
-    third.shutdown(PATIENCE).await;
+    third.shutdown(SHUTDOWN_TIMEOUT).await;
     // PD rejects the member until it has been removed explicitly. tinykv lets it rejoin.
     let join = |config: &mut Config| config.scheduler.join = vec![url(&first)];
     let third = start(&lost, join).await.unwrap();
-    assert_eq!(agree(&[&first, &second, &third]).await.members.len(), 3);
+    assert_eq!(wait_for_agreement(&[&first, &second, &third]).await.members.len(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_member_delete() {
-    let [first, second, third] = three(22).await;
-    let second_is = format!("name/{}", name_of(&first, &second).await);
+    let [first, second, third] = start_three(22).await;
+    let second_path = format!("name/{}", name_of(&first, &second).await);
     let delete = async |member: &str| {
         let path = format!("/pd/api/v1/members/{member}");
         http(first.ready().scheduler, "DELETE", &path, "").await.0
     };
     assert_eq!(delete("name/foobar").await, 404);
-    assert_eq!(delete(&second_is).await, 200);
+    assert_eq!(delete(&second_path).await, 200);
     assert_eq!(second.stopped().await.code, types::Code::MemberGone);
-    let known = agree(&[&first, &third]).await.members;
+    let known = wait_for_agreement(&[&first, &third]).await.members;
     assert_eq!(known.len(), 2);
-    assert_eq!(delete(&second_is).await, 404);
+    assert_eq!(delete(&second_path).await, 404);
 
     let third_url = url(&third);
-    let third_is = known.iter().find(|member| member.client_urls[0] == third_url).unwrap();
-    while delete(&format!("id/{}", third_is.member_id)).await != 200 {}
+    let third_member = known.iter().find(|member| member.client_urls[0] == third_url).unwrap();
+    while delete(&format!("id/{}", third_member.member_id)).await != 200 {}
     assert_eq!(third.stopped().await.code, types::Code::MemberGone);
-    assert_eq!(agree(&[&first]).await.members.len(), 1);
+    assert_eq!(wait_for_agreement(&[&first]).await.members.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_redirect() {
-    let servers = three(23).await;
+    let servers = start_three(23).await;
     drop(bootstrap(&servers[0]).await);
     let path = "/pd/api/v1/config/replicate";
-    let wanted = http(servers[0].ready().scheduler, "GET", path, "").await;
-    assert_eq!(wanted.0, 200);
+    let expected = http(servers[0].ready().scheduler, "GET", path, "").await;
+    assert_eq!(expected.0, 200);
     for server in &servers {
-        assert_eq!(http(server.ready().scheduler, "GET", path, "").await, wanted);
+        assert_eq!(http(server.ready().scheduler, "GET", path, "").await, expected);
     }
     let resigning = "/pd/api/v1/leader/resign";
     assert_eq!(http(servers[0].ready().scheduler, "POST", resigning, "").await.0, 200);
     for server in &servers {
         // Requests fail until a new leader is elected.
-        let answer = loop {
-            let answer = http(server.ready().scheduler, "GET", path, "").await;
-            if answer.0 == 200 {
-                break answer;
+        let response = loop {
+            let response = http(server.ready().scheduler, "GET", path, "").await;
+            if response.0 == 200 {
+                break response;
             }
         };
-        assert_eq!(answer, wanted);
+        assert_eq!(response, expected);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn test_not_leader() {
-    let servers = three(24).await;
+    let servers = start_three(24).await;
     drop(bootstrap(&servers[0]).await);
-    let refused = alloc_id(&servers[1]).await.unwrap_err();
-    assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "not leader"));
+    let rejected = alloc_id(&servers[1]).await.unwrap_err();
+    assert_eq!((rejected.code(), rejected.message()), (Code::Unavailable, "not leader"));
 
     // PD's test requests the member list, but every tinykv member serves that locally. Use a
     // forwarded path instead.

@@ -18,38 +18,42 @@ use tonic::Code;
 use types::ApiMode;
 
 #[tokio::test]
-async fn members_have_what_clients_insist_on() {
+async fn get_members_returns_fields_clients_require() {
     let server = cluster(ApiMode::V1).await;
-    let answer = pd(&server)
+    let response = pd(&server)
         .await
         .get_members(pdpb::GetMembersRequest::default())
         .await
         .unwrap()
         .into_inner();
-    assert_ne!(answer.header.expect("response should have a header").cluster_id, 0);
-    let leader = answer.leader.expect("response should name a leader");
-    assert_eq!(answer.members, std::slice::from_ref(&leader));
+    assert_ne!(response.header.expect("response should have a header").cluster_id, 0);
+    let leader = response.leader.expect("response should name a leader");
+    assert_eq!(response.members, std::slice::from_ref(&leader));
     assert_ne!(leader.member_id, 0);
     assert_eq!(leader.client_urls, [format!("http://{}", server.ready().scheduler.unwrap())]);
 }
 
 #[tokio::test]
-async fn timestamps_grow_and_ids_never_repeat() {
+async fn timestamps_increase_and_ids_are_unique() {
     let server = cluster(ApiMode::V1).await;
     let mut pd = pd(&server).await;
     let request =
         |count| pdpb::TsoRequest { header: header(&server), count, ..pdpb::TsoRequest::default() };
-    let mut answers = pd
+    let mut responses = pd
         .tso(tokio_stream::iter([request(1), request(100), request(1)]))
         .await
         .unwrap()
         .into_inner();
     let mut last = (0, 0);
     for count in [1, 100, 1] {
-        let answer = answers.message().await.unwrap().expect("each request should get a response");
-        assert_eq!(answer.count, count);
-        let timestamp = answer.timestamp.unwrap();
-        assert!(timestamp.logical >= i64::from(count), "the batch's first logical timestamp should not be negative");
+        let response =
+            responses.message().await.unwrap().expect("each request should get a response");
+        assert_eq!(response.count, count);
+        let timestamp = response.timestamp.unwrap();
+        assert!(
+            timestamp.logical >= i64::from(count),
+            "the batch's first logical timestamp should not be negative"
+        );
         assert!(last < (timestamp.physical, timestamp.logical - i64::from(count) + 1));
         last = (timestamp.physical, timestamp.logical);
     }
@@ -62,33 +66,33 @@ async fn timestamps_grow_and_ids_never_repeat() {
 
     let mut ids = Vec::new();
     for count in [0, 1, 5] {
-        let answer = pd
+        let response = pd
             .alloc_id(pdpb::AllocIdRequest { header: header(&server), count })
             .await
             .unwrap()
             .into_inner();
-        assert_eq!(answer.count, count.max(1));
-        ids.extend(answer.id - u64::from(answer.count) + 1..=answer.id);
+        assert_eq!(response.count, count.max(1));
+        ids.extend(response.id - u64::from(response.count) + 1..=response.id);
     }
     assert!(ids.is_sorted_by(|a, b| a < b), "{ids:?}");
 }
 
 #[tokio::test]
-async fn who_asks_for_timestamps_is_told_that_the_scheduler_leaves() {
+async fn tso_stream_ends_with_not_leader_on_shutdown() {
     let server = cluster(ApiMode::V1).await;
     let (sender, requests) = tokio::sync::mpsc::channel(1);
     let request = pdpb::TsoRequest { header: header(&server), count: 1, ..Default::default() };
     sender.send(request).await.unwrap();
     let mut pd = pd(&server).await;
-    let mut answers = pd.tso(ReceiverStream::new(requests)).await.unwrap().into_inner();
-    assert_eq!(answers.message().await.unwrap().unwrap().count, 1);
+    let mut responses = pd.tso(ReceiverStream::new(requests)).await.unwrap().into_inner();
+    assert_eq!(responses.message().await.unwrap().unwrap().count, 1);
     server.shutdown(Duration::from_secs(10)).await;
-    let error = answers.message().await.unwrap_err();
+    let error = responses.message().await.unwrap_err();
     assert_eq!((error.code(), error.message()), (Code::Unavailable, "not leader"));
 }
 
 #[tokio::test]
-async fn regions_and_stores_are_found() {
+async fn looks_up_regions_and_stores() {
     for (api, regions) in [(ApiMode::V1, 1), (ApiMode::V2, 5)] {
         let server = cluster(api).await;
         let mut pd = pd(&server).await;
@@ -96,24 +100,24 @@ async fn regions_and_stores_are_found() {
             header: header(&server),
             ..pdpb::ScanRegionsRequest::default()
         };
-        let answer = pd.scan_regions(scan).await.unwrap().into_inner();
+        let response = pd.scan_regions(scan).await.unwrap().into_inner();
         assert_eq!(
-            (answer.regions.len(), answer.region_metas.len(), answer.leaders.len()),
+            (response.regions.len(), response.region_metas.len(), response.leaders.len()),
             (regions, regions, regions)
         );
         assert!(
-            answer.regions.iter().all(|region| region.leader.is_some()),
+            response.regions.iter().all(|region| region.leader.is_some()),
             "every region should have a leader, which clients require"
         );
         let mut end = bytes::Bytes::new();
-        for region in &answer.region_metas {
+        for region in &response.region_metas {
             assert_eq!(region.start_key, end, "regions should have no gaps or overlaps");
             assert!(region.region_epoch.is_some());
             end = region.end_key.clone();
         }
         assert!(end.is_empty());
 
-        let id = answer.region_metas[0].id;
+        let id = response.region_metas[0].id;
         let by_id = pdpb::GetRegionByIdRequest {
             header: header(&server),
             region_id: id,
@@ -127,10 +131,11 @@ async fn regions_and_stores_are_found() {
             ids: vec![id, 999_999],
             ..pdpb::QueryRegionRequest::default()
         };
-        let mut answers = pd.query_region(tokio_stream::iter([query])).await.unwrap().into_inner();
-        let answer = answers.message().await.unwrap().unwrap();
-        assert_eq!(answer.key_id_map.len(), 2);
-        assert!(answer.key_id_map.iter().all(|id| answer.regions_by_id.contains_key(id)));
+        let mut responses =
+            pd.query_region(tokio_stream::iter([query])).await.unwrap().into_inner();
+        let response = responses.message().await.unwrap().unwrap();
+        assert_eq!(response.key_id_map.len(), 2);
+        assert!(response.key_id_map.iter().all(|id| response.regions_by_id.contains_key(id)));
 
         let all =
             pdpb::GetAllStoresRequest { header: header(&server), exclude_tombstone_stores: true };
@@ -145,7 +150,7 @@ async fn regions_and_stores_are_found() {
 }
 
 #[tokio::test]
-async fn another_clusters_requests_are_refused() {
+async fn rejects_mismatched_cluster_id() {
     let server = cluster(ApiMode::V1).await;
     let header = Some(pdpb::RequestHeader { cluster_id: 1, ..pdpb::RequestHeader::default() });
     let status =
@@ -155,19 +160,19 @@ async fn another_clusters_requests_are_refused() {
 }
 
 #[tokio::test]
-async fn the_courses_scheduler_is_the_same_service() {
+async fn schedulerpb_is_an_alias_of_pdpb() {
     let server = cluster(ApiMode::V1).await;
     let mut grpc = tonic::client::Grpc::new(dial(server.ready().scheduler).await);
     grpc.ready().await.unwrap();
     let path = "/schedulerpb.Scheduler/IsBootstrapped".parse().unwrap();
     let request = tonic::Request::new(pdpb::IsBootstrappedRequest { header: header(&server) });
-    let answer: tonic::Response<pdpb::IsBootstrappedResponse> =
+    let response: tonic::Response<pdpb::IsBootstrappedResponse> =
         grpc.unary(request, path, tonic_prost::ProstCodec::default()).await.unwrap();
-    assert!(answer.into_inner().bootstrapped);
+    assert!(response.into_inner().bootstrapped);
 }
 
 #[tokio::test]
-async fn etcd_health_and_keyspaces_answer_on_the_same_port() {
+async fn etcd_health_and_keyspace_services_share_the_port() {
     let server = cluster(ApiMode::V2).await;
     let channel = dial(server.ready().scheduler).await;
     let range = || etcdserverpb::RangeRequest {
@@ -196,8 +201,9 @@ async fn etcd_health_and_keyspaces_answer_on_the_same_port() {
 
     // PD's Go client sends this request first, without a header, and blocks until it gets a
     // response.
-    let asked = meta_storagepb::GetRequest { key: "/ms/tso".into(), ..Default::default() };
-    let processes = MetaStorageClient::new(channel.clone()).get(asked).await.unwrap().into_inner();
+    let request = meta_storagepb::GetRequest { key: "/ms/tso".into(), ..Default::default() };
+    let processes =
+        MetaStorageClient::new(channel.clone()).get(request).await.unwrap().into_inner();
     assert!(processes.kvs.is_empty() && processes.header.unwrap().error.is_none());
 
     let mut keyspaces = KeyspaceClient::new(channel);
@@ -215,20 +221,20 @@ async fn etcd_health_and_keyspaces_answer_on_the_same_port() {
 }
 
 #[tokio::test]
-async fn a_keyspace_that_is_made_over_http_is_there_for_clients() {
+async fn keyspace_created_over_http_is_visible_over_grpc() {
     let server = cluster(ApiMode::V2).await;
     let call = async |method: &str, path: &str, body: &str| {
         let path = format!("/pd/api/v2/keyspaces{path}");
-        let (status, answer) =
+        let (status, response) =
             crate::common::http(server.ready().scheduler, method, &path, body).await;
-        (status, serde_json::from_str::<serde_json::Value>(&answer).unwrap())
+        (status, serde_json::from_str::<serde_json::Value>(&response).unwrap())
     };
-    let wanted = r#"{"name": "orders", "config": {"gc_management_type": "unified"}}"#;
-    let (status, made) = call("POST", "", wanted).await;
-    assert_eq!((status, &made["id"], &made["state"]), (200, &1.into(), &"ENABLED".into()));
-    assert_eq!(call("GET", "/orders", "").await, (200, made.clone()));
-    assert_eq!(call("GET", "/id/1", "").await, (200, made.clone()));
-    assert_eq!(call("POST", "", wanted).await.0, 409);
+    let create_body = r#"{"name": "orders", "config": {"gc_management_type": "unified"}}"#;
+    let (status, created) = call("POST", "", create_body).await;
+    assert_eq!((status, &created["id"], &created["state"]), (200, &1.into(), &"ENABLED".into()));
+    assert_eq!(call("GET", "/orders", "").await, (200, created.clone()));
+    assert_eq!(call("GET", "/id/1", "").await, (200, created.clone()));
+    assert_eq!(call("POST", "", create_body).await.0, 409);
     assert_eq!(call("POST", "", r#"{"name": "two words"}"#).await.0, 400);
     assert_eq!(call("POST", "", "{").await.0, 400);
     assert_eq!(call("GET", "/bills", "").await.0, 404);
@@ -236,7 +242,7 @@ async fn a_keyspace_that_is_made_over_http_is_there_for_clients() {
     assert_eq!((status, &named["id"]), (200, &9.into()));
     assert_eq!(call("GET", "/id", "").await, (200, named));
     let (_, page) = call("GET", "?page_token=1&limit=1", "").await;
-    assert_eq!(page, serde_json::json!({ "keyspaces": [made], "next_page_token": "9" }));
+    assert_eq!(page, serde_json::json!({ "keyspaces": [created], "next_page_token": "9" }));
 
     let mut keyspaces = KeyspaceClient::new(dial(server.ready().scheduler).await);
     let load = LoadKeyspaceRequest {
@@ -306,18 +312,18 @@ async fn http_shares_the_port_with_grpc() {
 }
 
 #[tokio::test]
-async fn every_metric_that_wakes_somebody_is_there() {
-    use crate::encrypted::{Authority, PATIENCE, config};
+async fn exports_all_metrics_used_by_alerts() {
+    use crate::encrypted::{TIMEOUT, TestCa, config};
 
     // Only a node with TLS has certificate metrics.
-    let (authority, mut config) = (Authority::new(), config());
-    authority.protect(&mut config);
+    let (authority, mut config) = (TestCa::new(), config());
+    authority.enable_tls(&mut config);
     config.storage.api = ApiMode::V1;
     let server = Server::start(config, server::Roles::ALL).await.unwrap();
     let mut metrics = String::new();
     for port in [server.ready().scheduler, server.ready().status()] {
         let port = port.unwrap().to_string();
-        let get = client::shell::http::ask(server.security(), &port, "GET /metrics", "", PATIENCE);
+        let get = client::shell::http::send(server.security(), &port, "GET /metrics", "", TIMEOUT);
         metrics += &get.await.unwrap().body;
     }
     let rules = include_str!("../../../../docs/alerts.yml");
@@ -325,17 +331,23 @@ async fn every_metric_that_wakes_somebody_is_there() {
     for rule in rules.lines().filter_map(|line| line.trim().strip_prefix("expr: ")) {
         let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
         let words = rule.split(|c| !is_word(c));
-        let of_ours =
+        let is_own_metric =
             |word: &&str| ["pd_", "tikv_", "tinykv_"].iter().any(|own| word.starts_with(own));
-        for name in words.filter(of_ours) {
-            assert!(metrics.contains(&format!("\n{name}{{")), "metric {name} from rule {rule} is missing:\n{metrics}");
+        for name in words.filter(is_own_metric) {
+            assert!(
+                metrics.contains(&format!("\n{name}{{")),
+                "metric {name} from rule {rule} is missing:\n{metrics}"
+            );
             names += 1;
         }
     }
     assert!(names > 5, "expected more than 5 metric names in the alert rules");
-    let manual = include_str!("../../../../docs/OPERATIONS.md");
+    let manual = include_str!("../../../../docs/operating/monitoring.md");
     for alert in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
-        assert!(manual.contains(&format!("| {alert} |")), "alert {alert} is not documented in the operations manual");
+        assert!(
+            manual.contains(&format!("| {alert} |")),
+            "alert {alert} is not documented in the operations manual"
+        );
     }
     for line in [
         "pd_cluster_status{type=\"store_up_count\"} 1",
@@ -353,17 +365,17 @@ async fn every_metric_that_wakes_somebody_is_there() {
 }
 
 #[tokio::test]
-async fn a_store_merges_its_data_when_it_is_told_to() {
+async fn compact_endpoint_triggers_compaction() {
     let server = cluster(ApiMode::V1).await;
     let status = server.ready().status();
     let (code, body) = crate::common::http(status, "POST", "/compact", "").await;
-    let answer: serde_json::Value = serde_json::from_str(&body).unwrap();
-    assert!(code == 200 && answer["disk_bytes"].is_u64(), "{code} {body}");
+    let response: serde_json::Value = serde_json::from_str(&body).unwrap();
+    assert!(code == 200 && response["disk_bytes"].is_u64(), "{code} {body}");
     assert_eq!(http(status, "/compact").await.0, 405, "GET should not trigger a compaction");
 }
 
 #[tokio::test]
-async fn heartbeats_are_taken_skipped_or_refused_one_by_one() {
+async fn region_heartbeats_are_handled_individually() {
     let server = cluster(ApiMode::V1).await;
     let mut pd = pd(&server).await;
     let found = pd
@@ -391,14 +403,21 @@ async fn heartbeats_are_taken_skipped_or_refused_one_by_one() {
         heartbeat(None, leader, 3),
         heartbeat(Some(region.clone()), leader, 4 << 20),
     ];
-    let mut answers =
+    let mut responses =
         pd.region_heartbeat(tokio_stream::iter(heartbeats)).await.unwrap().into_inner();
-    let mut refusals = Vec::new();
-    while let Some(answer) = answers.message().await.unwrap() {
-        refusals.push(answer.header.unwrap().error.expect("only rejected heartbeats should get a response").message);
+    let mut errors = Vec::new();
+    while let Some(response) = responses.message().await.unwrap() {
+        errors.push(
+            response
+                .header
+                .unwrap()
+                .error
+                .expect("only rejected heartbeats should get a response")
+                .message,
+        );
     }
-    assert_eq!(refusals.len(), 2, "{refusals:?}");
-    assert!(refusals[1].contains("the region is missing"), "{refusals:?}");
+    assert_eq!(errors.len(), 2, "{errors:?}");
+    assert!(errors[1].contains("the region is missing"), "{errors:?}");
 
     let found = pd
         .get_region(pdpb::GetRegionRequest { header: header(&server), ..Default::default() })
@@ -409,20 +428,20 @@ async fn heartbeats_are_taken_skipped_or_refused_one_by_one() {
 }
 
 #[tokio::test]
-async fn a_store_that_nobody_could_dial_is_refused() {
+async fn put_store_rejects_undialable_address() {
     let server = cluster(ApiMode::V1).await;
     let mut pd = pd(&server).await;
     for address in ["", "nonsense", "0.0.0.0:20160", "[::]:1", "host:0", "host:"] {
         let store =
             proto::metapb::Store { id: 50, address: address.to_owned(), ..Default::default() };
         let request = pdpb::PutStoreRequest { header: header(&server), store: Some(store) };
-        let refusal = pd.put_store(request).await.unwrap_err();
-        assert!(refusal.message().contains("invalid store address"), "{address}: {refusal}");
+        let error = pd.put_store(request).await.unwrap_err();
+        assert!(error.message().contains("invalid store address"), "{address}: {error}");
     }
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_not_scattered_nor_healthy() {
+async fn unknown_region_and_health_service_are_not_found() {
     let server = cluster(ApiMode::V1).await;
     let mut pd = pd(&server).await;
     let scatter = |region_id| pdpb::ScatterRegionRequest {
@@ -430,8 +449,8 @@ async fn what_is_not_there_is_not_scattered_nor_healthy() {
         region_id,
         ..Default::default()
     };
-    let answer = pd.scatter_region(scatter(999)).await.unwrap().into_inner();
-    let error = answer.header.unwrap().error.expect("scattering an unknown region should fail");
+    let response = pd.scatter_region(scatter(999)).await.unwrap().into_inner();
+    let error = response.header.unwrap().error.expect("scattering an unknown region should fail");
     assert_eq!(error.r#type(), pdpb::ErrorType::RegionNotFound);
     for (addr, known) in
         [(server.ready().store(), "tikvpb.Tikv"), (server.ready().scheduler, "pdpb.PD")]

@@ -8,24 +8,24 @@ use types::{ApiMode, Code, limits};
 
 use crate::{
     common::{cluster, http},
-    placement::{bootstrapped, scheduler},
+    placement::{bootstrap_three_stores, scheduler},
 };
 
 /// Sends a request, and returns the status code and the JSON body.
 async fn call(server: &Server, method: &str, path: &str, body: Value) -> (u16, Value) {
     let body = if body.is_null() { String::new() } else { body.to_string() };
-    let (status, answer) = http(server.ready().scheduler, method, path, &body).await;
-    (status, serde_json::from_str(&answer).unwrap_or_else(|_| panic!("{path}: {answer}")))
+    let (status, response) = http(server.ready().scheduler, method, path, &body).await;
+    (status, serde_json::from_str(&response).unwrap_or_else(|_| panic!("{path}: {response}")))
 }
 
 async fn get(server: &Server, path: &str) -> Value {
-    let (status, answer) = call(server, "GET", path, Value::Null).await;
-    assert_eq!(status, 200, "{path}: {answer}");
-    answer
+    let (status, response) = call(server, "GET", path, Value::Null).await;
+    assert_eq!(status, 200, "{path}: {response}");
+    response
 }
 
 #[tokio::test]
-async fn regions_and_stores_are_shown_as_pd_shows_them() {
+async fn region_and_store_json_matches_pd() {
     let server = cluster(ApiMode::V2).await;
     let all = get(&server, "/pd/api/v1/regions").await;
     let first = &all["regions"][0];
@@ -74,14 +74,18 @@ async fn regions_and_stores_are_shown_as_pd_shows_them() {
 }
 
 #[tokio::test]
-async fn a_store_can_be_sent_away_and_called_back() {
+async fn store_decommission_can_be_forced_and_cancelled() {
     let server = cluster(ApiMode::V1).await;
     let id = get(&server, "/pd/api/v1/stores").await["stores"][0]["store"]["id"].as_u64().unwrap();
     let path = format!("/pd/api/v1/store/{id}");
     let state = async || get(&server, &path).await["store"]["state_name"].clone();
-    let (refused, why) = call(&server, "DELETE", &path, Value::Null).await;
+    let (status, why) = call(&server, "DELETE", &path, Value::Null).await;
     let why = why.as_str().unwrap();
-    assert_eq!((refused, state().await), (409, json!("Up")), "decommissioning should be rejected when no other store can take the region");
+    assert_eq!(
+        (status, state().await),
+        (409, json!("Up")),
+        "decommissioning should be rejected when no other store can take the region"
+    );
     assert!(
         why.contains(
             "its regions (1) need 3 replicas each, and the other stores in service have room for 0"
@@ -100,7 +104,7 @@ async fn a_store_can_be_sent_away_and_called_back() {
 async fn operators_are_added_shown_and_cancelled() {
     // The stores are fake, so the operators never complete.
     let server = scheduler(|_| {}).await;
-    bootstrapped(&server).await;
+    bootstrap_three_stores(&server).await;
     let region = get(&server, "/pd/api/v1/regions").await["regions"][0]["id"].clone();
     assert_eq!(get(&server, "/pd/api/v1/operators").await, json!([]));
     let one = format!("/pd/api/v1/operators/{region}");
@@ -131,8 +135,8 @@ async fn operators_are_added_shown_and_cancelled() {
     let text = get(&server, &one).await;
     assert!(text.as_str().unwrap().contains("steps:[split at 4096 keys]"), "{text}");
 
-    let nowhere = json!({ "name": "add-peer", "region_id": region, "store_id": 999 });
-    assert_eq!(call(&server, "POST", "/pd/api/v1/operators", nowhere).await.0, 400);
+    let unknown_store = json!({ "name": "add-peer", "region_id": region, "store_id": 999 });
+    assert_eq!(call(&server, "POST", "/pd/api/v1/operators", unknown_store).await.0, 400);
     let (status, why) = call(&server, "POST", "/pd/api/v1/operators", json!({})).await;
     assert_eq!((status, why), (400, json!("missing operator name")));
     assert_eq!(get(&server, "/pd/api/v1/schedulers").await.as_array().unwrap().len(), 2);
@@ -177,11 +181,15 @@ async fn settings_are_shown_and_changed() {
     ] {
         assert_eq!(call(&server, "POST", path, body).await.0, 400);
     }
-    assert_eq!(get(&server, "/pd/api/v1/config/replicate").await, replication, "rejected updates should change nothing");
+    assert_eq!(
+        get(&server, "/pd/api/v1/config/replicate").await,
+        replication,
+        "rejected updates should change nothing"
+    );
 }
 
 #[tokio::test]
-async fn settings_that_were_changed_outlive_a_restart() {
+async fn changed_settings_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let start = async || {
         scheduler(|config| {
@@ -201,5 +209,8 @@ async fn settings_that_were_changed_outlive_a_restart() {
     let schedule = get(&start().await, path).await;
     assert_eq!(schedule["leader-schedule-limit"], 9);
     assert_eq!(schedule["max-store-down-time"], "1h");
-    assert_eq!(schedule["region-schedule-limit"], 7, "an unchanged setting should keep its configured value");
+    assert_eq!(
+        schedule["region-schedule-limit"], 7,
+        "an unchanged setting should keep its configured value"
+    );
 }

@@ -17,7 +17,9 @@ pub(crate) async fn scheduler(change: impl FnOnce(&mut Config)) -> Server {
     config.scheduler.addr = "127.0.0.1:0".to_owned();
     config.storage.engine = EngineKind::Memory;
     change(&mut config);
-    Server::start(config, Roles { scheduler: true, store: false }).await.expect("scheduler should start")
+    Server::start(config, Roles { scheduler: true, store: false })
+        .await
+        .expect("scheduler should start")
 }
 
 fn store(id: u64) -> metapb::Store {
@@ -47,18 +49,18 @@ pub(crate) async fn bootstrap(server: &Server) -> PdClient<Channel> {
 }
 
 /// Bootstraps a cluster of three fake stores, with the first region on store 1.
-pub(crate) async fn bootstrapped(server: &Server) -> PdClient<Channel> {
+pub(crate) async fn bootstrap_three_stores(server: &Server) -> PdClient<Channel> {
     let mut pd = bootstrap(server).await;
     for id in 1..=3 {
         let request = pdpb::PutStoreRequest { header: header(server), store: Some(store(id)) };
         pd.put_store(request).await.unwrap();
-        assert!(beat(server, &mut pd, id).await.is_ok());
+        assert!(store_heartbeat(server, &mut pd, id).await.is_ok());
     }
     pd
 }
 
 /// Sends a store heartbeat. Returns the store's state, or the error type from the response header.
-async fn beat(
+async fn store_heartbeat(
     server: &Server,
     pd: &mut PdClient<Channel>,
     store_id: u64,
@@ -70,26 +72,26 @@ async fn beat(
         stats: Some(stats),
         ..Default::default()
     };
-    let answer = pd.store_heartbeat(request).await.unwrap().into_inner();
-    match answer.header.clone().unwrap().error {
+    let response = pd.store_heartbeat(request).await.unwrap().into_inner();
+    match response.header.clone().unwrap().error {
         Some(error) => Err(error.r#type()),
-        None => Ok(answer.state()),
+        None => Ok(response.state()),
     }
 }
 
 /// A region heartbeat stream, as opened by a region leader's store.
-struct Stream {
+struct HeartbeatStream {
     header: Option<pdpb::RequestHeader>,
     reports: mpsc::UnboundedSender<pdpb::RegionHeartbeatRequest>,
-    said: Streaming<pdpb::RegionHeartbeatResponse>,
+    responses: Streaming<pdpb::RegionHeartbeatResponse>,
 }
 
-impl Stream {
-    async fn open(server: &Server) -> Stream {
+impl HeartbeatStream {
+    async fn open(server: &Server) -> HeartbeatStream {
         let (reports, requests) = mpsc::unbounded_channel();
         let requests = UnboundedReceiverStream::new(requests);
-        let said = pd(server).await.region_heartbeat(requests).await.unwrap().into_inner();
-        Stream { header: header(server), reports, said }
+        let responses = pd(server).await.region_heartbeat(requests).await.unwrap().into_inner();
+        HeartbeatStream { header: header(server), reports, responses }
     }
 
     fn report(&self, region: &metapb::Region, pending_peers: &[metapb::Peer]) {
@@ -105,33 +107,32 @@ impl Stream {
     }
 
     async fn next(&mut self) -> pdpb::RegionHeartbeatResponse {
-        let said = self.said.message().await.unwrap().expect("stream should have another response");
-        assert!(said.header.clone().unwrap().error.is_none(), "{said:?}");
-        said
+        let response =
+            self.responses.message().await.unwrap().expect("stream should have another response");
+        assert!(response.header.clone().unwrap().error.is_none(), "{response:?}");
+        response
     }
 
     /// Returns the next operator step, which must be a single-peer conf change.
     async fn next_change(&mut self) -> (ConfChangeType, metapb::Peer) {
-        let change = self.next().await.change_peer.expect("step should be a single-peer conf change");
+        let change =
+            self.next().await.change_peer.expect("step should be a single-peer conf change");
         (change.change_type(), change.peer.unwrap())
     }
 }
 
 #[tokio::test]
-async fn a_region_that_lacks_replicas_gets_a_learner_that_is_promoted_once_it_has_caught_up() {
+async fn under_replicated_region_adds_learner_then_promotes_it() {
     let server = scheduler(|_| {}).await;
-    let mut pd = bootstrapped(&server).await;
-    let mut stream = Stream::open(&server).await;
+    let mut pd = bootstrap_three_stores(&server).await;
+    let mut stream = HeartbeatStream::open(&server).await;
     let mut region = region(&[peer(11, 1)]);
     stream.report(&region, &[]);
 
-    let order = stream.next().await;
-    let target = order.target_peer.unwrap();
-    assert_eq!(
-        (order.region_id, target, order.region_epoch),
-        (10, peer(11, 1), region.region_epoch)
-    );
-    let change = order.change_peer.unwrap();
+    let step = stream.next().await;
+    let target = step.target_peer.unwrap();
+    assert_eq!((step.region_id, target, step.region_epoch), (10, peer(11, 1), region.region_epoch));
+    let change = step.change_peer.unwrap();
     assert_eq!(change.change_type(), ConfChangeType::AddLearnerNode);
     let learner = change.peer.unwrap();
     assert!([2, 3].contains(&learner.store_id) && learner.id != 0, "{learner:?}");
@@ -168,17 +169,18 @@ async fn a_region_that_lacks_replicas_gets_a_learner_that_is_promoted_once_it_ha
 }
 
 #[tokio::test]
-async fn a_newer_stream_of_a_store_takes_the_place_of_the_older_one() {
+async fn newer_heartbeat_stream_replaces_older() {
     let server = scheduler(|_| {}).await;
-    bootstrapped(&server).await;
-    let (mut older, mut newer) = (Stream::open(&server).await, Stream::open(&server).await);
+    bootstrap_three_stores(&server).await;
+    let (mut older, mut newer) =
+        (HeartbeatStream::open(&server).await, HeartbeatStream::open(&server).await);
     let region = region(&[peer(11, 1)]);
     older.report(&region, &[]);
     assert_eq!(older.next_change().await.0, ConfChangeType::AddLearnerNode);
     newer.report(&region, &[]);
     assert_eq!(newer.next_change().await.0, ConfChangeType::AddLearnerNode);
     let end = loop {
-        match older.said.message().await {
+        match older.responses.message().await {
             Ok(Some(_)) => {}
             Ok(None) => panic!("replaced stream should end with an error status"),
             Err(status) => break status,
@@ -191,9 +193,9 @@ async fn a_newer_stream_of_a_store_takes_the_place_of_the_older_one() {
 }
 
 #[tokio::test]
-async fn the_courses_stream_is_the_same() {
+async fn schedulerpb_serves_region_heartbeats() {
     let server = scheduler(|_| {}).await;
-    bootstrapped(&server).await;
+    bootstrap_three_stores(&server).await;
     let mut grpc = tonic::client::Grpc::new(dial(server.ready().scheduler).await);
     grpc.ready().await.unwrap();
     let report = pdpb::RegionHeartbeatRequest {
@@ -206,21 +208,21 @@ async fn the_courses_stream_is_the_same() {
         tokio_stream::StreamExt::chain(tokio_stream::iter([report]), tokio_stream::pending());
     let path = "/schedulerpb.Scheduler/RegionHeartbeat".parse().unwrap();
     let codec = tonic_prost::ProstCodec::<_, pdpb::RegionHeartbeatResponse>::default();
-    let mut said =
+    let mut responses =
         grpc.streaming(tonic::Request::new(reports), path, codec).await.unwrap().into_inner();
-    let order = said.message().await.unwrap().unwrap();
-    assert_eq!(order.change_peer.unwrap().change_type(), ConfChangeType::AddLearnerNode);
+    let step = responses.message().await.unwrap().unwrap();
+    assert_eq!(step.change_peer.unwrap().change_type(), ConfChangeType::AddLearnerNode);
 }
 
 #[tokio::test]
-async fn a_stream_of_a_cluster_without_stores_is_told_so_and_ends() {
+async fn heartbeat_stream_ends_when_not_bootstrapped() {
     let server = scheduler(|_| {}).await;
-    let mut stream = Stream::open(&server).await;
+    let mut stream = HeartbeatStream::open(&server).await;
     stream.report(&region(&[peer(11, 1)]), &[]);
-    let said = stream.said.message().await.unwrap().unwrap();
-    let error = said.header.unwrap().error.unwrap();
+    let response = stream.responses.message().await.unwrap().unwrap();
+    let error = response.header.unwrap().error.unwrap();
     assert_eq!(error.r#type(), pdpb::ErrorType::NotBootstrapped);
-    assert_eq!(stream.said.message().await.unwrap(), None);
+    assert_eq!(stream.responses.message().await.unwrap(), None);
 }
 
 /// Returns the two regions that result from splitting the first region at `key`.
@@ -242,29 +244,34 @@ async fn region_of(
         region_key: key.into(),
         need_buckets: false,
     };
-    pd.get_region(request).await.unwrap().into_inner().region.expect("every key should belong to a region")
+    pd.get_region(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .region
+        .expect("every key should belong to a region")
 }
 
 #[tokio::test]
-async fn splits_get_ids_and_are_known_from_then_on_also_after_a_restart() {
+async fn split_allocates_ids_and_survives_restart() {
     let dir = tempfile::tempdir().unwrap();
     let durable = |config: &mut Config| {
         config.storage.engine = EngineKind::Fjall;
         config.node.data_dir = dir.path().to_owned();
     };
     let server = scheduler(durable).await;
-    let mut pd = bootstrapped(&server).await;
+    let mut pd = bootstrap_three_stores(&server).await;
     let whole = region(&[peer(11, 1)]);
-    let ask = pdpb::AskBatchSplitRequest {
+    let batch_request = pdpb::AskBatchSplitRequest {
         header: header(&server),
         region: Some(whole.clone()),
         split_count: 2,
         ..Default::default()
     };
-    let ids = pd.ask_batch_split(ask.clone()).await.unwrap().into_inner().ids;
+    let ids = pd.ask_batch_split(batch_request.clone()).await.unwrap().into_inner().ids;
     assert!(ids.len() == 2 && ids.iter().all(|ids| ids.new_peer_ids.len() == 1), "{ids:?}");
-    let ask_one = pdpb::AskSplitRequest { header: header(&server), region: Some(whole) };
-    let one = pd.ask_split(ask_one).await.unwrap().into_inner();
+    let single_request = pdpb::AskSplitRequest { header: header(&server), region: Some(whole) };
+    let one = pd.ask_split(single_request).await.unwrap().into_inner();
     assert!(ids[1].new_region_id < one.new_region_id, "{one:?}");
     assert_eq!(one.new_peer_ids.len(), 1);
 
@@ -275,12 +282,16 @@ async fn splits_get_ids_and_are_known_from_then_on_also_after_a_restart() {
         right: Some(right.clone()),
     };
     assert!(pd.report_split(report).await.unwrap().into_inner().header.unwrap().error.is_none());
-    assert_eq!(pd.ask_batch_split(ask).await.unwrap_err().code(), Code::Unknown, "split request with a stale epoch should be rejected");
-    let apart = pdpb::ReportBatchSplitRequest {
+    assert_eq!(
+        pd.ask_batch_split(batch_request).await.unwrap_err().code(),
+        Code::Unknown,
+        "split request with a stale epoch should be rejected"
+    );
+    let out_of_order = pdpb::ReportBatchSplitRequest {
         header: header(&server),
         regions: vec![right.clone(), left.clone()],
     };
-    assert_eq!(pd.report_batch_split(apart).await.unwrap_err().code(), Code::Unknown);
+    assert_eq!(pd.report_batch_split(out_of_order).await.unwrap_err().code(), Code::Unknown);
 
     server.shutdown(Duration::from_secs(10)).await;
     let server = scheduler(durable).await;
@@ -290,10 +301,10 @@ async fn splits_get_ids_and_are_known_from_then_on_also_after_a_restart() {
 }
 
 #[tokio::test]
-async fn clients_have_regions_split_by_their_leaders() {
+async fn split_regions_sends_split_step_to_leader() {
     let server = scheduler(|config| config.replication.max_replicas = 1).await;
-    let mut pd = bootstrapped(&server).await;
-    let mut stream = Stream::open(&server).await;
+    let mut pd = bootstrap_three_stores(&server).await;
+    let mut stream = HeartbeatStream::open(&server).await;
     stream.report(&region(&[peer(11, 1)]), &[]);
     let mut client = pd.clone();
     let request = pdpb::SplitRegionsRequest {
@@ -303,17 +314,17 @@ async fn clients_have_regions_split_by_their_leaders() {
         retry_limit: 0,
     };
     let splitting = tokio::spawn(async move { client.split_regions(request).await });
-    let order = stream.next().await.split_region.expect("step should be a split");
-    assert_eq!((order.policy(), &order.keys[..]), (pdpb::CheckPolicy::Usekey, &["m".into()][..]));
+    let step = stream.next().await.split_region.expect("step should be a split");
+    assert_eq!((step.policy(), &step.keys[..]), (pdpb::CheckPolicy::Usekey, &["m".into()][..]));
     let regions = halves("m").to_vec();
     let report = pdpb::ReportBatchSplitRequest { header: header(&server), regions };
     pd.report_batch_split(report).await.unwrap();
-    let answer = splitting.await.unwrap().unwrap().into_inner();
-    assert_eq!((answer.finished_percentage, answer.regions_id), (100, vec![20]));
+    let response = splitting.await.unwrap().unwrap().into_inner();
+    assert_eq!((response.finished_percentage, response.regions_id), (100, vec![20]));
 }
 
 #[tokio::test]
-async fn the_number_of_replicas_is_that_of_the_configuration_when_the_cluster_begins() {
+async fn max_replicas_is_fixed_at_bootstrap() {
     let dir = tempfile::tempdir().unwrap();
     let config = |replicas: usize| {
         let data_dir = dir.path().to_owned();
@@ -325,11 +336,11 @@ async fn the_number_of_replicas_is_that_of_the_configuration_when_the_cluster_be
     };
     let replicas = async |server: &Server| {
         let request = pdpb::GetClusterConfigRequest { header: header(server) };
-        let answer = pd(server).await.get_cluster_config(request).await.unwrap().into_inner();
-        answer.cluster.unwrap().max_peer_count
+        let response = pd(server).await.get_cluster_config(request).await.unwrap().into_inner();
+        response.cluster.unwrap().max_peer_count
     };
     let server = scheduler(config(5)).await;
-    bootstrapped(&server).await;
+    bootstrap_three_stores(&server).await;
     assert_eq!(replicas(&server).await, 5);
     server.shutdown(Duration::from_secs(10)).await;
     let server = scheduler(config(3)).await;
@@ -337,16 +348,16 @@ async fn the_number_of_replicas_is_that_of_the_configuration_when_the_cluster_be
 }
 
 #[tokio::test]
-async fn a_store_that_is_sent_away_and_empty_is_gone_for_good() {
+async fn empty_decommissioned_store_becomes_tombstone() {
     let server = scheduler(|_| {}).await;
-    let mut pd = bootstrapped(&server).await;
-    let stream = Stream::open(&server).await;
+    let mut pd = bootstrap_three_stores(&server).await;
+    let stream = HeartbeatStream::open(&server).await;
     stream.report(&region(&[peer(11, 1)]), &[]);
     let addr = server.ready().scheduler;
-    let (status, answer) = crate::common::http(addr, "DELETE", "/pd/api/v1/store/3", "").await;
-    assert_eq!((status, answer.as_str()), (200, "\"The store is set as Offline.\""));
+    let (status, response) = crate::common::http(addr, "DELETE", "/pd/api/v1/store/3", "").await;
+    assert_eq!((status, response.as_str()), (200, "\"The store is set as Offline.\""));
     loop {
-        match beat(&server, &mut pd, 3).await {
+        match store_heartbeat(&server, &mut pd, 3).await {
             Ok(state) => assert_eq!(state, metapb::NodeState::Removing),
             Err(error) => {
                 assert_eq!(error, pdpb::ErrorType::StoreTombstone);
@@ -354,9 +365,9 @@ async fn a_store_that_is_sent_away_and_empty_is_gone_for_good() {
             }
         }
     }
-    assert_eq!(beat(&server, &mut pd, 2).await, Ok(metapb::NodeState::Serving));
+    assert_eq!(store_heartbeat(&server, &mut pd, 2).await, Ok(metapb::NodeState::Serving));
     let put = pdpb::PutStoreRequest { header: header(&server), store: Some(store(3)) };
-    let refused = pd.put_store(put).await.unwrap().into_inner().header.unwrap().error.unwrap();
-    assert_eq!(refused.r#type(), pdpb::ErrorType::StoreTombstone);
+    let rejection = pd.put_store(put).await.unwrap().into_inner().header.unwrap().error.unwrap();
+    assert_eq!(rejection.r#type(), pdpb::ErrorType::StoreTombstone);
     assert_eq!(crate::common::http(addr, "DELETE", "/pd/api/v1/store/3", "").await.0, 410);
 }

@@ -39,12 +39,16 @@ async fn unary_put_get_scan_and_cas() {
     let context = context(&server, b"").await;
     let mut client = tikv(&server).await;
     for (key, value) in [("a", "1"), ("b", ""), ("c", "3")] {
-        let answer = client.raw_put(put(&context, key, value)).await.unwrap().into_inner();
-        assert_eq!((answer.region_error, answer.error.as_str()), (None, ""));
+        let response = client.raw_put(put(&context, key, value)).await.unwrap().into_inner();
+        assert_eq!((response.region_error, response.error.as_str()), (None, ""));
     }
     assert_eq!(client.raw_get(get(&context, "a")).await.unwrap().into_inner().value, "1");
     let empty = client.raw_get(get(&context, "b")).await.unwrap().into_inner();
-    assert_eq!((empty.value.len(), empty.not_found), (0, false), "an empty value should be distinct from a missing key");
+    assert_eq!(
+        (empty.value.len(), empty.not_found),
+        (0, false),
+        "an empty value should be distinct from a missing key"
+    );
     assert!(client.raw_get(get(&context, "x")).await.unwrap().into_inner().not_found);
 
     let scan = |reverse, start: &'static str, end: &'static str| RawScanRequest {
@@ -55,8 +59,8 @@ async fn unary_put_get_scan_and_cas() {
         reverse,
         ..RawScanRequest::default()
     };
-    let keys = |answer: kvrpcpb::RawScanResponse| {
-        answer.kvs.into_iter().map(|pair| pair.key).collect::<Vec<_>>()
+    let keys = |response: kvrpcpb::RawScanResponse| {
+        response.kvs.into_iter().map(|pair| pair.key).collect::<Vec<_>>()
     };
     assert_eq!(keys(client.raw_scan(scan(false, "", "")).await.unwrap().into_inner()), ["a", "b"]);
     assert_eq!(keys(client.raw_scan(scan(true, "", "b")).await.unwrap().into_inner()), ["c", "b"]);
@@ -76,7 +80,7 @@ async fn unary_put_get_scan_and_cas() {
 }
 
 #[tokio::test]
-async fn a_batch_answers_every_command_once() {
+async fn batch_returns_one_response_per_command() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, b"").await;
     let mut client = tikv(&server).await;
@@ -102,32 +106,48 @@ async fn a_batch_answers_every_command_once() {
         requests: commands.into_iter().map(|cmd| Request { cmd }).collect(),
         ..BatchCommandsRequest::default()
     };
-    let mut answers =
+    let mut responses =
         client.batch_commands(tokio_stream::iter([batch])).await.unwrap().into_inner();
     let mut replies = BTreeMap::new();
-    while let Some(answer) = answers.message().await.unwrap() {
-        assert_eq!(answer.request_ids.len(), answer.responses.len());
-        for (id, response) in answer.request_ids.into_iter().zip(answer.responses) {
-            assert!(replies.insert(id, response.cmd).is_none(), "duplicate response for request {id}");
+    while let Some(batch_response) = responses.message().await.unwrap() {
+        assert_eq!(batch_response.request_ids.len(), batch_response.responses.len());
+        for (id, response) in batch_response.request_ids.into_iter().zip(batch_response.responses) {
+            assert!(
+                replies.insert(id, response.cmd).is_none(),
+                "duplicate response for request {id}"
+            );
         }
     }
     assert_eq!(replies.keys().copied().collect::<Vec<_>>(), ids);
-    assert!(matches!(&replies[&100], Some(Reply::RawGet(answer)) if answer.value == "v"));
-    assert!(matches!(&replies[&101], Some(Reply::RawPut(answer)) if answer.error.is_empty()));
-    assert!(matches!(&replies[&102], Some(Reply::RawScan(answer)) if !answer.kvs.is_empty()));
-    assert!(matches!(&replies[&103], Some(Reply::Empty(answer)) if answer.test_id == 7));
-    assert!(matches!(&replies[&104], Some(Reply::Get(answer)) if answer.region_error.is_some()));
+    assert!(
+        matches!(&replies[&100], Some(Reply::RawGet(batch_response)) if batch_response.value == "v")
+    );
+    assert!(
+        matches!(&replies[&101], Some(Reply::RawPut(batch_response)) if batch_response.error.is_empty())
+    );
+    assert!(
+        matches!(&replies[&102], Some(Reply::RawScan(batch_response)) if !batch_response.kvs.is_empty())
+    );
+    assert!(
+        matches!(&replies[&103], Some(Reply::Empty(batch_response)) if batch_response.test_id == 7)
+    );
+    assert!(
+        matches!(&replies[&104], Some(Reply::Get(batch_response)) if batch_response.region_error.is_some())
+    );
     assert_eq!(replies[&105], None, "an unknown command should get an empty response");
-    let Some(Reply::Flush(refused)) = &replies[&106] else { panic!("{:?}", replies[&106]) };
-    assert!(refused.errors[0].abort.contains("[TK4109]"), "a known but unsupported command should be rejected in its own response type");
+    let Some(Reply::Flush(rejected)) = &replies[&106] else { panic!("{:?}", replies[&106]) };
+    assert!(
+        rejected.errors[0].abort.contains("[TK4109]"),
+        "a known but unsupported command should be rejected in its own response type"
+    );
     assert_eq!(client.raw_get(get(&context, "p")).await.unwrap().into_inner().value, "q");
 }
 
 #[tokio::test]
-async fn requests_that_are_allowed_alone_are_allowed_together() {
+async fn batch_may_exceed_single_request_size_limit() {
     // With a lower memory limit, some of the requests would be rejected as busy.
-    let much = |config: &mut Config| config.memory.limit = ByteSize::gib(1);
-    let server = cluster_with(ApiMode::V1, much).await;
+    let high_memory = |config: &mut Config| config.memory.limit = ByteSize::gib(1);
+    let server = cluster_with(ApiMode::V1, high_memory).await;
     let context = context(&server, b"").await;
     let mut client = tikv(&server).await;
     // Clients do not limit the total size of a batch.
@@ -142,11 +162,11 @@ async fn requests_that_are_allowed_alone_are_allowed_together() {
         ..BatchCommandsRequest::default()
     };
     assert!(types::limits::MESSAGE_BYTES_MAX < 5 * value.len());
-    let mut answers =
+    let mut responses =
         client.batch_commands(tokio_stream::iter([batch])).await.unwrap().into_inner();
     let mut done = 0;
-    while let Some(answer) = answers.message().await.unwrap() {
-        for response in answer.responses {
+    while let Some(batch_response) = responses.message().await.unwrap() {
+        for response in batch_response.responses {
             assert_eq!(response.cmd, Some(Reply::RawPut(Default::default())));
             done += 1;
         }
@@ -155,7 +175,7 @@ async fn requests_that_are_allowed_alone_are_allowed_together() {
 }
 
 #[tokio::test]
-async fn the_courses_family_is_served_on_the_same_port() {
+async fn tinykv_course_service_shares_the_port() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, b"").await;
     let mut client = TinyKvClient::new(dial(server.ready().store()).await);
@@ -167,25 +187,30 @@ async fn the_courses_family_is_served_on_the_same_port() {
         cf: "default".into(),
         start_key: "".into(),
     };
-    let answer = client.raw_scan(scan.clone()).await.unwrap().into_inner();
-    assert_eq!((answer.error.as_str(), answer.kvs.len()), ("", 1));
-    let answer = client
+    let response = client.raw_scan(scan.clone()).await.unwrap().into_inner();
+    assert_eq!((response.error.as_str(), response.kvs.len()), ("", 1));
+    let response = client
         .raw_scan(kvrpc::RawScanRequest { cf: "nonsense".into(), ..scan })
         .await
         .unwrap()
         .into_inner();
-    assert!(answer.error.contains("TK4105") && answer.kvs.is_empty(), "{answer:?}");
+    assert!(response.error.contains("TK4105") && response.kvs.is_empty(), "{response:?}");
 }
 
 #[tokio::test]
-async fn wrong_requests_get_typed_answers() {
+async fn invalid_requests_get_typed_errors() {
     let server = cluster(ApiMode::V1).await;
     let good = context(&server, b"").await;
     let mut client = tikv(&server).await;
 
-    let nowhere = RawGetRequest { key: "k".into(), ..RawGetRequest::default() };
-    let error =
-        client.raw_get(nowhere).await.unwrap().into_inner().region_error.expect("request without a context should fail");
+    let no_context = RawGetRequest { key: "k".into(), ..RawGetRequest::default() };
+    let error = client
+        .raw_get(no_context)
+        .await
+        .unwrap()
+        .into_inner()
+        .region_error
+        .expect("request without a context should fail");
     assert!(error.region_not_found.is_some() || error.store_not_match.is_some(), "{error:?}");
 
     let mut stale = good.clone();
@@ -197,12 +222,15 @@ async fn wrong_requests_get_typed_answers() {
         .into_inner()
         .region_error
         .expect("request with a wrong epoch should fail");
-    assert_eq!(error.epoch_not_match.expect("error should be EpochNotMatch").current_regions.len(), 1);
+    assert_eq!(
+        error.epoch_not_match.expect("error should be EpochNotMatch").current_regions.len(),
+        1
+    );
 
-    let mut elsewhere = good.clone();
-    elsewhere.peer.as_mut().unwrap().store_id += 77;
+    let mut wrong_store = good.clone();
+    wrong_store.peer.as_mut().unwrap().store_id += 77;
     let error = client
-        .raw_get(get(&elsewhere, "k"))
+        .raw_get(get(&wrong_store, "k"))
         .await
         .unwrap()
         .into_inner()
@@ -230,7 +258,7 @@ async fn wrong_requests_get_typed_answers() {
 }
 
 #[tokio::test]
-async fn a_message_that_is_no_batch_ends_the_stream_with_a_status_after_all_answers() {
+async fn malformed_batch_ends_stream_after_earlier_responses() {
     let server = cluster(ApiMode::V1).await;
     let channel = dial(server.ready().store()).await;
     let batch = |id| BatchCommandsRequest {
@@ -245,22 +273,30 @@ async fn a_message_that_is_no_batch_ends_the_stream_with_a_status_after_all_answ
     client.ready().await.unwrap();
     let request = tonic::Request::new(tokio_stream::iter(messages));
     let path = "/tikvpb.Tikv/BatchCommands".parse().unwrap();
-    let mut answers = client.streaming(request, path, RawCodec).await.unwrap().into_inner();
-    assert_eq!(answers.message().await.unwrap().expect("the first batch should get a response").request_ids, [1]);
-    let status = answers.message().await.unwrap_err();
+    let mut responses = client.streaming(request, path, RawCodec).await.unwrap().into_inner();
+    assert_eq!(
+        responses
+            .message()
+            .await
+            .unwrap()
+            .expect("the first batch should get a response")
+            .request_ids,
+        [1]
+    );
+    let status = responses.message().await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::Internal, "{status}");
 }
 
 #[tokio::test]
-async fn an_unknown_checksum_is_refused() {
+async fn rejects_unknown_checksum_algorithm() {
     let server = cluster(ApiMode::V1).await;
     let request = kvrpcpb::RawChecksumRequest {
         context: Some(context(&server, b"").await),
         algorithm: 5,
         ..Default::default()
     };
-    let answer = tikv(&server).await.raw_checksum(request).await.unwrap().into_inner();
-    assert!(answer.error.contains("algorithm 5"), "{}", answer.error);
+    let response = tikv(&server).await.raw_checksum(request).await.unwrap().into_inner();
+    assert!(response.error.contains("algorithm 5"), "{}", response.error);
 }
 
 /// A stream message: either a valid batch or arbitrary bytes.
@@ -306,7 +342,7 @@ impl tonic::codec::Encoder for RawCodec {
 
 /// A range is deleted in chunks. A rejected request must not delete any keys.
 #[tokio::test]
-async fn a_range_of_many_keys_is_removed_as_a_whole_or_not_at_all() {
+async fn delete_range_removes_all_keys_or_none() {
     let server = cluster(ApiMode::V1).await;
     let context = Some(context(&server, b"").await);
     let mut client = tikv(&server).await;
@@ -329,8 +365,8 @@ async fn a_range_of_many_keys_is_removed_as_a_whole_or_not_at_all() {
             end_key: key(end),
             ..RawDeleteRangeRequest::default()
         };
-        let answer = client.raw_delete_range(delete).await.unwrap().into_inner();
-        assert_eq!((!answer.error.is_empty(), answer.region_error), (error, None));
+        let response = client.raw_delete_range(delete).await.unwrap().into_inner();
+        assert_eq!((!response.error.is_empty(), response.region_error), (error, None));
         let found = client.raw_scan(scan.clone()).await.unwrap().into_inner().kvs;
         assert_eq!(found.len(), left, "after {start}..{end}");
     }

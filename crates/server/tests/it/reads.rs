@@ -36,12 +36,16 @@ async fn write(txn: &mut Txn, start_ts: u64, op: Op, count: usize) {
 }
 
 #[tokio::test]
-async fn a_scan_that_has_to_pass_much_leaves_the_thread_of_its_connection() {
+async fn scan_over_many_deleted_keys_moves_to_read_pool() {
     let server = cluster(ApiMode::V1).await;
     let mut txn = Txn::at(&server, b"key").await;
     write(&mut txn, 10, Op::Put, 5).await;
     assert_eq!(txn.scan(11).await.len(), 5);
-    assert_eq!(metric(&server, IN_POOL).await, 0.0, "a short scan should run inline regardless of its limit");
+    assert_eq!(
+        metric(&server, IN_POOL).await,
+        0.0,
+        "a short scan should run inline regardless of its limit"
+    );
     write(&mut txn, 20, Op::Put, 3000).await;
     write(&mut txn, 30, Op::Del, 2995).await;
     assert_eq!(txn.scan(31).await.len(), 5);
@@ -49,7 +53,7 @@ async fn a_scan_that_has_to_pass_much_leaves_the_thread_of_its_connection() {
 }
 
 #[tokio::test]
-async fn a_raw_scan_leaves_it_for_what_it_finds_and_for_removed_keys() {
+async fn raw_scan_moves_to_read_pool_for_many_keys_or_tombstones() {
     let dir = tempfile::tempdir().unwrap();
     let server = cluster_with(ApiMode::V1, |config| {
         config.storage.engine = EngineKind::Fjall;
@@ -89,7 +93,7 @@ async fn a_raw_scan_leaves_it_for_what_it_finds_and_for_removed_keys() {
 }
 
 #[tokio::test]
-async fn answers_of_all_kinds_wait_for_one_memory_and_only_larger_ones_are_refused() {
+async fn responses_share_memory_quota_and_oversized_ones_are_rejected() {
     const VALUE: usize = 100 << 10;
     let server = cluster_with(ApiMode::V1, |config| {
         config.server.end_point_memory_quota = ByteSize::mib(1);
@@ -110,7 +114,7 @@ async fn answers_of_all_kinds_wait_for_one_memory_and_only_larger_ones_are_refus
         assert_eq!(txn.client.kv_commit(commit).await.unwrap().into_inner().error, None);
     }
     // Together, these responses are more than twenty times the memory quota.
-    let asked = (0..32).map(|_| {
+    let tasks = (0..32).map(|_| {
         let (mut client, context) = (txn.client.clone(), Some(txn.context.clone()));
         tokio::spawn(async move {
             let scan = ScanRequest {
@@ -135,12 +139,12 @@ async fn answers_of_all_kinds_wait_for_one_memory_and_only_larger_ones_are_refus
             assert_eq!((got.region_error, got.value.len()), (None, VALUE));
         })
     });
-    for asked in asked.collect::<Vec<_>>() {
-        asked.await.unwrap();
+    for tasks in tasks.collect::<Vec<_>>() {
+        tasks.await.unwrap();
     }
     let context = Some(txn.context.clone());
     let scan = ScanRequest { context, limit: 12, version: 30, ..ScanRequest::default() };
-    let refused = txn.client.kv_scan(scan).await.unwrap().into_inner();
-    let why = refused.error.unwrap().abort;
+    let rejected = txn.client.kv_scan(scan).await.unwrap().into_inner();
+    let why = rejected.error.unwrap().abort;
     assert!(why.contains("end-point-memory-quota"), "{why}");
 }

@@ -9,7 +9,7 @@ use types::{ApiMode, Cf, KeyRange};
 use crate::common::{cluster_with, http};
 
 /// Fetches a timestamp, and waits until the minimum resolved timestamp reaches it.
-async fn advances(server: &Server, client: &Client) {
+async fn wait_for_advance(server: &Server, client: &Client) {
     let now = client.timestamp().await.unwrap().0;
     loop {
         let path = "/pd/api/v1/min-resolved-ts?scope=cluster";
@@ -23,24 +23,24 @@ async fn advances(server: &Server, client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_advances_in_an_empty_cluster_and_over_raw_data() {
+async fn resolved_ts_advances_when_empty_and_with_raw_data() {
     for (api, cf) in
         [(ApiMode::V1, Cf::Lock), (ApiMode::V1Ttl, Cf::Default), (ApiMode::V2, Cf::Lock)]
     {
-        let often = Duration::from_millis(10);
+        let interval = Duration::from_millis(10);
         let server =
-            cluster_with(api, |config| config.resolved_ts.advance_ts_interval = often).await;
+            cluster_with(api, |config| config.resolved_ts.advance_ts_interval = interval).await;
         let endpoint = server.ready().scheduler.unwrap().to_string();
         let client = Client::connect([endpoint], Options::default()).await.unwrap();
-        advances(&server, &client).await;
+        wait_for_advance(&server, &client).await;
         assert_eq!(client.cluster_state().await.unwrap().key_mode, None);
         client.raw().with_cf(cf).put("key", "not a lock").await.unwrap();
-        advances(&server, &client).await;
+        wait_for_advance(&server, &client).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactional_scans_skip_the_raw_keys_of_a_v2_cluster() {
+async fn v2_transactional_scan_skips_raw_keys() {
     let server = cluster_with(ApiMode::V2, |_| {}).await;
     let endpoint = server.ready().scheduler.unwrap().to_string();
     let client = Client::connect([endpoint], Options::default()).await.unwrap().with_full_keys();

@@ -49,10 +49,10 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn splits_take_no_id_that_is_in_use() {
-    const PATIENCE: Duration = Duration::from_secs(10);
+async fn splits_after_restore_do_not_reuse_ids() {
+    const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
     let dir = tempfile::tempdir().unwrap();
-    let (data, yesterday) = (dir.path().join("data"), dir.path().join("yesterday"));
+    let (data, backup) = (dir.path().join("data"), dir.path().join("yesterday"));
     let first = scheduler(&data, "127.77.0.1:0").await;
     let addr = first.ready().scheduler.unwrap().to_string();
     let mut config = Config::default();
@@ -71,15 +71,15 @@ async fn splits_take_no_id_that_is_in_use() {
         assert!(put.region_error.is_none() && put.error.is_empty(), "{put:?}");
     }
     split(&first, "m").await;
-    first.shutdown(PATIENCE).await;
-    copy(&data.join("scheduler"), &yesterday);
+    first.shutdown(SHUTDOWN_TIMEOUT).await;
+    copy(&data.join("scheduler"), &backup);
 
     let second = scheduler(&data, &addr).await;
     let before = split(&second, "q").await;
     assert_eq!(before.len(), 3);
-    second.shutdown(PATIENCE).await;
+    second.shutdown(SHUTDOWN_TIMEOUT).await;
     fs::remove_dir_all(data.join("scheduler")).unwrap();
-    copy(&yesterday, &data.join("scheduler"));
+    copy(&backup, &data.join("scheduler"));
 
     let restored = scheduler(&data, &addr).await;
     split(&restored, "d").await;
@@ -103,6 +103,6 @@ async fn splits_take_no_id_that_is_in_use() {
         };
         assert_eq!(found.value, key, "{found:?}");
     }
-    store.shutdown(PATIENCE).await;
-    restored.shutdown(PATIENCE).await;
+    store.shutdown(SHUTDOWN_TIMEOUT).await;
+    restored.shutdown(SHUTDOWN_TIMEOUT).await;
 }

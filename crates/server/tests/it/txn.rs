@@ -58,9 +58,9 @@ impl Txn {
             lock_ttl: 3000,
             ..PrewriteRequest::default()
         };
-        let answer = self.client.kv_prewrite(request).await.unwrap().into_inner();
-        assert_eq!(answer.region_error, None);
-        answer.errors
+        let response = self.client.kv_prewrite(request).await.unwrap().into_inner();
+        assert_eq!(response.region_error, None);
+        response.errors
     }
 
     pub(crate) async fn commit(
@@ -97,7 +97,7 @@ impl Txn {
 }
 
 #[tokio::test]
-async fn two_phases_commit_and_readers_see_moments() {
+async fn two_phase_commit_with_snapshot_reads() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, &key::encode(b"a")).await;
     let mut txn = Txn { client: tikv(&server).await, context };
@@ -129,7 +129,7 @@ async fn two_phases_commit_and_readers_see_moments() {
 }
 
 #[tokio::test]
-async fn reads_say_when_their_values_were_committed_if_they_are_asked() {
+async fn reads_return_commit_ts_on_request() {
     let server = cluster(ApiMode::V1).await;
     let mut txn = Txn::at(&server, b"a").await;
     txn.put(10, 20, &["a", "b"], "1").await;
@@ -162,27 +162,27 @@ async fn reads_say_when_their_values_were_committed_if_they_are_asked() {
 }
 
 #[tokio::test]
-async fn a_request_of_another_cluster_is_refused_for_good() {
+async fn mismatched_cluster_id_aborts_request() {
     let server = cluster(ApiMode::V1).await;
     let mut txn = Txn::at(&server, b"a").await;
     txn.context.cluster_id = server.ready().cluster_id.0;
     txn.put(10, 20, &["a"], "1").await;
     txn.context.cluster_id = 1;
-    let refused = txn.prewrite(30, vec![mutation(Op::Put, "a", "2")]).await;
-    assert!(refused[0].abort.contains("[TK3002]"), "{refused:?}");
+    let rejected = txn.prewrite(30, vec![mutation(Op::Put, "a", "2")]).await;
+    assert!(rejected[0].abort.contains("[TK3002]"), "{rejected:?}");
     assert!(txn.get(40, "a").await.error.unwrap().abort.contains("for cluster 1"));
     let everything = kvrpcpb::UnsafeDestroyRangeRequest {
         context: Some(txn.context.clone()),
         ..Default::default()
     };
-    let refused = txn.client.unsafe_destroy_range(everything).await.unwrap().into_inner();
-    assert!(refused.error.contains("[TK3002]"), "{refused:?}");
+    let rejected = txn.client.unsafe_destroy_range(everything).await.unwrap().into_inner();
+    assert!(rejected.error.contains("[TK3002]"), "{rejected:?}");
     txn.context.cluster_id = 0;
     assert_eq!(txn.get(40, "a").await.value, "1");
 }
 
 #[tokio::test]
-async fn what_a_client_has_left_is_resolved() {
+async fn resolves_locks_of_abandoned_transaction() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, &key::encode(b"a")).await;
     let mut txn = Txn { client: tikv(&server).await, context: context.clone() };
@@ -201,8 +201,8 @@ async fn what_a_client_has_left_is_resolved() {
     };
     let alive = txn.client.kv_check_txn_status(status(101 << 18)).await.unwrap().into_inner();
     assert_eq!((alive.lock_ttl, alive.action()), (3000, kvrpcpb::Action::NoAction));
-    let over = txn.client.kv_check_txn_status(status(5000 << 18)).await.unwrap().into_inner();
-    assert_eq!((over.lock_ttl, over.action()), (0, kvrpcpb::Action::TtlExpireRollback));
+    let expired = txn.client.kv_check_txn_status(status(5000 << 18)).await.unwrap().into_inner();
+    assert_eq!((expired.lock_ttl, expired.action()), (0, kvrpcpb::Action::TtlExpireRollback));
     let scan = || ScanLockRequest {
         context: Some(context.clone()),
         max_version: u64::MAX,
@@ -225,13 +225,14 @@ async fn what_a_client_has_left_is_resolved() {
 }
 
 #[tokio::test]
-async fn one_phase_and_asynchronous_commits_get_a_timestamp_above_every_read() {
+async fn one_pc_and_async_commit_ts_exceed_prior_reads() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, &key::encode(b"a")).await;
     let mut txn = Txn { client: tikv(&server).await, context: context.clone() };
     // Read at a timestamp slightly ahead of the TSO.
-    let asked = pdpb::GetMinTsRequest { header: header(&server) };
-    let now = pd(&server).await.get_min_ts(asked).await.unwrap().into_inner().timestamp.unwrap();
+    let ts_request = pdpb::GetMinTsRequest { header: header(&server) };
+    let now =
+        pd(&server).await.get_min_ts(ts_request).await.unwrap().into_inner().timestamp.unwrap();
     let read_at = ((now.physical + 30_000) as u64) << 18;
     assert!(txn.get(read_at, "a").await.not_found);
     let request = |key: &'static str, try_one_pc| PrewriteRequest {
@@ -256,7 +257,7 @@ async fn one_phase_and_asynchronous_commits_get_a_timestamp_above_every_read() {
 }
 
 #[tokio::test]
-async fn a_cluster_holds_one_kind_of_data() {
+async fn raw_cluster_rejects_transactions() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, b"").await;
     let mut client = tikv(&server).await;
@@ -271,8 +272,8 @@ async fn a_cluster_holds_one_kind_of_data() {
         assert_eq!(client.raw_put(put).await.unwrap().into_inner().error, "");
     }
     let mut txn = Txn { client, context };
-    let refused = txn.prewrite(10, vec![mutation(Op::Put, "a", "1")]).await;
-    assert!(refused[0].abort.contains("raw data"), "{refused:?}");
+    let rejected = txn.prewrite(10, vec![mutation(Op::Put, "a", "1")]).await;
+    assert!(rejected[0].abort.contains("raw data"), "{rejected:?}");
     // Raw data in the lock and write column families is not misread as MVCC records, and remains
     // readable.
     let scanned = txn.scan(u64::MAX).await;
@@ -284,7 +285,7 @@ async fn a_cluster_holds_one_kind_of_data() {
 }
 
 #[tokio::test]
-async fn the_course_has_its_own_numbers() {
+async fn tinykv_course_service_uses_its_own_enum_values() {
     let server = cluster(ApiMode::V1).await;
     let context = context(&server, &key::encode(b"a")).await;
     let mut client = TinyKvClient::new(dial(server.ready().store()).await);
@@ -309,10 +310,10 @@ async fn the_course_has_its_own_numbers() {
 }
 
 #[tokio::test]
-async fn a_commit_of_what_was_never_prewritten_is_an_error_unless_the_course_is_to_be_pleased() {
-    for pleases in [false, true] {
+async fn commit_without_prewrite_fails_unless_course_compat_is_set() {
+    for compat in [false, true] {
         let server =
-            cluster_with(ApiMode::V1, |config| config.compat.tinykv_commit_missing = pleases).await;
+            cluster_with(ApiMode::V1, |config| config.compat.tinykv_commit_missing = compat).await;
         let context = context(&server, &key::encode(b"a")).await;
         let commit = CommitRequest {
             context: Some(context.clone()),
@@ -322,10 +323,10 @@ async fn a_commit_of_what_was_never_prewritten_is_an_error_unless_the_course_is_
             ..CommitRequest::default()
         };
         let mut course = TinyKvClient::new(dial(server.ready().store()).await);
-        let answer = course.kv_commit(commit.clone()).await.unwrap().into_inner();
-        assert_eq!((answer.error.is_none(), answer.region_error), (pleases, None));
-        let answer = tikv(&server).await.kv_commit(commit).await.unwrap().into_inner();
-        let error = answer.error.expect("the compat setting should not affect the TiKV service");
+        let response = course.kv_commit(commit.clone()).await.unwrap().into_inner();
+        assert_eq!((response.error.is_none(), response.region_error), (compat, None));
+        let response = tikv(&server).await.kv_commit(commit).await.unwrap().into_inner();
+        let error = response.error.expect("the compat setting should not affect the TiKV service");
         assert!(error.txn_lock_not_found.is_some() && !error.retryable.is_empty(), "{error:?}");
         // Nothing was written in either case.
         let mut txn = Txn { client: tikv(&server).await, context };
@@ -334,7 +335,7 @@ async fn a_commit_of_what_was_never_prewritten_is_an_error_unless_the_course_is_
 }
 
 #[tokio::test]
-async fn a_transaction_that_would_not_fit_into_the_log_is_refused_by_its_size() {
+async fn rejects_prewrite_exceeding_raft_entry_size() {
     let server = cluster(ApiMode::V1).await;
     let mut txn = Txn::at(&server, b"a").await;
     let put = |number: u32| Mutation {
@@ -350,8 +351,8 @@ async fn a_transaction_that_would_not_fit_into_the_log_is_refused_by_its_size() 
         start_version: 10,
         ..PrewriteRequest::default()
     };
-    let answer = txn.client.kv_prewrite(request).await.unwrap().into_inner();
-    let refused = answer.region_error.unwrap().raft_entry_too_large.unwrap();
-    assert!(100_000 * (8 << 10) < refused.entry_size, "{refused:?}");
+    let response = txn.client.kv_prewrite(request).await.unwrap().into_inner();
+    let rejected = response.region_error.unwrap().raft_entry_too_large.unwrap();
+    assert!(100_000 * (8 << 10) < rejected.entry_size, "{rejected:?}");
     txn.put(10, 20, &["a"], "1").await;
 }

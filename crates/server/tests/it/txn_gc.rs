@@ -10,7 +10,7 @@ use proto::{
     pdpb,
 };
 use server::{Config, Server, config::EngineKind};
-use storage::VersionCollection;
+use storage::GcPass;
 use tonic::Code;
 use types::{ApiMode, TimeStamp};
 
@@ -31,12 +31,12 @@ async fn versions(txn: &mut Txn, key: &'static str) -> Vec<u64> {
 
 async fn set_safe_point(server: &Server, safe_point: u64) {
     let update = pdpb::UpdateGcSafePointRequest { header: header(server), safe_point };
-    let answer = pd(server).await.update_gc_safe_point(update).await.unwrap().into_inner();
-    assert_eq!(answer.new_safe_point, safe_point);
+    let response = pd(server).await.update_gc_safe_point(update).await.unwrap().into_inner();
+    assert_eq!(response.new_safe_point, safe_point);
 }
 
 /// Writes three versions of `a` and `b`, a put and a delete of `c`, and a rollback of `d`.
-async fn some(txn: &mut Txn) {
+async fn write_fixture(txn: &mut Txn) {
     for (start, value) in [(10, "1"), (20, "2"), (30, "3")] {
         txn.put(start, start + 1, &["a", "b"], value).await;
     }
@@ -54,22 +54,22 @@ async fn some(txn: &mut Txn) {
 
 /// Waits for a GC pass to finish. `d` is the last key, so all others are done once it has been
 /// collected.
-async fn until_collected(txn: &mut Txn) {
+async fn wait_for_gc(txn: &mut Txn) {
     while !versions(txn, "d").await.is_empty() {}
 }
 
-fn often(config: &mut Config) {
+fn poll_frequently(config: &mut Config) {
     config.gc.poll_safe_point_interval = Duration::from_millis(10);
 }
 
 #[tokio::test]
-async fn versions_under_the_safe_point_go_and_reads_below_it_are_refused() {
-    let server = cluster_with(ApiMode::V1, often).await;
+async fn gc_removes_old_versions_and_rejects_reads_below_safe_point() {
+    let server = cluster_with(ApiMode::V1, poll_frequently).await;
     let mut txn = Txn::at(&server, b"a").await;
-    some(&mut txn).await;
+    write_fixture(&mut txn).await;
     assert_eq!(versions(&mut txn, "c").await, [15, 13]);
     set_safe_point(&server, 25).await;
-    until_collected(&mut txn).await;
+    wait_for_gc(&mut txn).await;
     for key in ["a", "b"] {
         assert_eq!(versions(&mut txn, key).await, [31, 21]);
         assert_eq!(
@@ -77,8 +77,8 @@ async fn versions_under_the_safe_point_go_and_reads_below_it_are_refused() {
             ("2".into(), "3".into())
         );
         assert_eq!(txn.get(u64::MAX, key).await.value, "3");
-        let refused = txn.get(24, key).await.error.unwrap();
-        assert!(refused.abort.contains(TOO_OLD), "{refused:?}");
+        let rejected = txn.get(24, key).await.error.unwrap();
+        assert!(rejected.abort.contains(TOO_OLD), "{rejected:?}");
     }
     assert_eq!(versions(&mut txn, "c").await, [0; 0]);
     // Scans and batch gets also report the error in a pair, because some clients check only there.
@@ -95,25 +95,26 @@ async fn versions_under_the_safe_point_go_and_reads_below_it_are_refused() {
     // A late prewrite of a rolled-back transaction is still rejected, even though GC has removed
     // its rollback record.
     for start in [16, 25] {
-        let refused = txn.prewrite(start, vec![mutation(Op::Put, "d", "late")]).await;
-        assert!(refused[0].abort.contains(TOO_OLD), "{refused:?}");
+        let rejected = txn.prewrite(start, vec![mutation(Op::Put, "d", "late")]).await;
+        assert!(rejected[0].abort.contains(TOO_OLD), "{rejected:?}");
     }
     txn.put(26, 27, &["d"], "in time").await;
     assert_eq!(txn.get(27, "d").await.value, "in time");
 }
 
 #[tokio::test]
-async fn a_store_that_starts_again_knows_its_safe_point_without_the_scheduler() {
-    let folder = tempfile::tempdir().unwrap();
+async fn store_remembers_safe_point_across_restart() {
+    let dir = tempfile::tempdir().unwrap();
     let settings = |config: &mut Config| {
-        config.node.data_dir = folder.path().to_owned();
+        config.node.data_dir = dir.path().to_owned();
         config.storage.engine = EngineKind::Fjall;
     };
-    let first = cluster_with(ApiMode::V1, |config| (settings(config), often(config)).0).await;
+    let first =
+        cluster_with(ApiMode::V1, |config| (settings(config), poll_frequently(config)).0).await;
     let mut txn = Txn::at(&first, b"a").await;
-    some(&mut txn).await;
+    write_fixture(&mut txn).await;
     set_safe_point(&first, 25).await;
-    until_collected(&mut txn).await;
+    wait_for_gc(&mut txn).await;
     drop(txn);
     first.shutdown(Duration::from_secs(10)).await;
 
@@ -123,15 +124,15 @@ async fn a_store_that_starts_again_knows_its_safe_point_without_the_scheduler() 
     })
     .await;
     let mut txn = Txn::at(&second, b"a").await;
-    let refused = txn.get(24, "a").await.error.unwrap();
-    assert!(refused.abort.contains(TOO_OLD), "{refused:?}");
+    let rejected = txn.get(24, "a").await.error.unwrap();
+    assert!(rejected.abort.contains(TOO_OLD), "{rejected:?}");
     assert_eq!(txn.get(25, "a").await.value, "2");
 }
 
 #[tokio::test]
-async fn versions_go_in_v2_and_raw_data_stay() {
+async fn v2_gc_removes_versions_and_keeps_raw_data() {
     const KEY: &str = "x\0\0\0a";
-    let server = cluster_with(ApiMode::V2, often).await;
+    let server = cluster_with(ApiMode::V2, poll_frequently).await;
     let mut raw = Txn::at(&server, b"r\0\0\0a").await;
     raw.context.api_version = kvrpcpb::ApiVersion::V2.into();
     let put = kvrpcpb::RawPutRequest {
@@ -153,7 +154,7 @@ async fn versions_go_in_v2_and_raw_data_stay() {
 }
 
 #[tokio::test]
-async fn kv_gc_is_not_served_as_in_tikv() {
+async fn kv_gc_is_unimplemented_as_in_tikv() {
     let server = cluster(ApiMode::V1).await;
     let mut txn = Txn::at(&server, b"a").await;
     let gc = GcRequest { context: Some(txn.context.clone()), safe_point: 10 };
@@ -161,33 +162,33 @@ async fn kv_gc_is_not_served_as_in_tikv() {
 }
 
 #[tokio::test]
-async fn a_timestamp_that_was_not_given_out_moves_nobody() {
+async fn rejects_far_future_timestamps() {
     const FUTURE: &str = "in the future";
     let server = cluster(ApiMode::V1).await;
     let mut txn = Txn::at(&server, b"a").await;
-    let asked = pdpb::GetMinTsRequest { header: header(&server) };
-    let now = pd(&server).await.get_min_ts(asked).await.unwrap().into_inner().timestamp.unwrap();
+    let request = pdpb::GetMinTsRequest { header: header(&server) };
+    let now = pd(&server).await.get_min_ts(request).await.unwrap().into_inner().timestamp.unwrap();
     let seconds = |ahead: i64| ((now.physical + 1000 * ahead) as u64) << 18;
     for far in [seconds(3600), u64::MAX - 1] {
-        let refused = txn.get(far, "a").await.error.unwrap();
-        assert!(refused.abort.contains(FUTURE), "{refused:?}");
-        let refused = txn.prewrite(far, vec![mutation(Op::Put, "a", "1")]).await;
-        assert!(refused[0].abort.contains(FUTURE), "{refused:?}");
-        let refused = txn.commit(10, far, &["a"]).await.error.unwrap();
-        assert!(refused.abort.contains(FUTURE), "{refused:?}");
+        let rejected = txn.get(far, "a").await.error.unwrap();
+        assert!(rejected.abort.contains(FUTURE), "{rejected:?}");
+        let rejected = txn.prewrite(far, vec![mutation(Op::Put, "a", "1")]).await;
+        assert!(rejected[0].abort.contains(FUTURE), "{rejected:?}");
+        let rejected = txn.commit(10, far, &["a"]).await.error.unwrap();
+        assert!(rejected.abort.contains(FUTURE), "{rejected:?}");
         let scan = ScanLockRequest {
             context: Some(txn.context.clone()),
             max_version: far,
             ..ScanLockRequest::default()
         };
-        let refused = txn.client.kv_scan_lock(scan).await.unwrap().into_inner().error.unwrap();
-        assert!(refused.abort.contains(FUTURE), "{refused:?}");
+        let rejected = txn.client.kv_scan_lock(scan).await.unwrap().into_inner().error.unwrap();
+        assert!(rejected.abort.contains(FUTURE), "{rejected:?}");
     }
     // The maximum timestamp is valid for reads, but not for writes.
-    let refused = txn.prewrite(u64::MAX, vec![mutation(Op::Put, "a", "1")]).await;
-    assert!(refused[0].abort.contains(FUTURE), "{refused:?}");
-    let refused = txn.commit(10, u64::MAX, &["a"]).await.error.unwrap();
-    assert!(refused.abort.contains(FUTURE), "{refused:?}");
+    let rejected = txn.prewrite(u64::MAX, vec![mutation(Op::Put, "a", "1")]).await;
+    assert!(rejected[0].abort.contains(FUTURE), "{rejected:?}");
+    let rejected = txn.commit(10, u64::MAX, &["a"]).await.error.unwrap();
+    assert!(rejected.abort.contains(FUTURE), "{rejected:?}");
     // Reads are allowed at the maximum timestamp, and slightly in the future, since the scheduler
     // may have issued that timestamp to another client.
     assert!(txn.get(u64::MAX, "a").await.not_found);
@@ -210,14 +211,14 @@ async fn a_timestamp_that_was_not_given_out_moves_nobody() {
     txn.put(at, at + 1, &["a"], "2").await;
     let storage = server.storage().unwrap();
     for far in [u64::MAX - 1, u64::MAX] {
-        let mut pass = VersionCollection::new(storage, TimeStamp(far));
-        let refused = loop {
+        let mut pass = GcPass::new(storage, TimeStamp(far));
+        let rejected = loop {
             assert!(!pass.is_finished(), "GC pass should fail before it finishes");
             if let Err(error) = pass.step(storage).await {
                 break error;
             }
         };
-        assert!(refused.to_string().contains(FUTURE), "{refused}");
+        assert!(rejected.to_string().contains(FUTURE), "{rejected}");
     }
     assert_eq!(versions(&mut txn, "a").await, [at + 1, at]);
     assert_eq!(txn.get(at, "a").await.value, "1");

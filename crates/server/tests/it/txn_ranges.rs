@@ -19,7 +19,7 @@ use crate::{
 };
 
 #[tokio::test]
-async fn a_deleted_range_has_neither_versions_nor_locks() {
+async fn delete_range_removes_versions_and_locks() {
     let server = cluster(ApiMode::V1).await;
     let mut txn = Txn::at(&server, b"a").await;
     txn.put(10, 11, &["a", "b", "c"], "old").await;
@@ -33,10 +33,10 @@ async fn a_deleted_range_has_neither_versions_nor_locks() {
         ..DeleteRangeRequest::default()
     };
     let notify_only = DeleteRangeRequest { notify_only: true, ..range("", "") };
-    let answer = txn.client.kv_delete_range(notify_only).await.unwrap().into_inner();
-    assert_eq!((&answer.error[..], answer.region_error), ("", None));
-    let answer = txn.client.kv_delete_range(range("b", "c")).await.unwrap().into_inner();
-    assert_eq!((&answer.error[..], answer.region_error), ("", None));
+    let response = txn.client.kv_delete_range(notify_only).await.unwrap().into_inner();
+    assert_eq!((&response.error[..], response.region_error), ("", None));
+    let response = txn.client.kv_delete_range(range("b", "c")).await.unwrap().into_inner();
+    assert_eq!((&response.error[..], response.region_error), ("", None));
     for (version, value) in [(11, "old"), (21, "new")] {
         let pairs = txn.scan(version).await;
         let found: Vec<_> = pairs.iter().map(|pair| (&pair.key[..], &pair.value[..])).collect();
@@ -51,19 +51,19 @@ async fn a_deleted_range_has_neither_versions_nor_locks() {
         request_ids: vec![7],
         ..BatchCommandsRequest::default()
     };
-    let mut answers =
+    let mut responses =
         txn.client.batch_commands(tokio_stream::iter([batch])).await.unwrap().into_inner();
-    let answer = answers.message().await.unwrap().unwrap();
-    assert_eq!(answer.request_ids, [7]);
-    let Some(Reply::DeleteRange(answer)) = &answer.responses[0].cmd else {
-        panic!("unexpected response: {answer:?}")
+    let response = responses.message().await.unwrap().unwrap();
+    assert_eq!(response.request_ids, [7]);
+    let Some(Reply::DeleteRange(response)) = &response.responses[0].cmd else {
+        panic!("unexpected response: {response:?}")
     };
-    assert_eq!((&answer.error[..], answer.region_error.as_ref()), ("", None));
+    assert_eq!((&response.error[..], response.region_error.as_ref()), ("", None));
     assert!(txn.scan(100).await.is_empty());
 }
 
 #[tokio::test]
-async fn a_destroyed_range_is_gone_whatever_was_in_it() {
+async fn destroy_range_removes_versions_and_locks() {
     let server = cluster(ApiMode::V1).await;
     let mut txn = Txn::at(&server, b"a").await;
     txn.put(10, 11, &["a", "b"], "1").await;
@@ -73,8 +73,8 @@ async fn a_destroyed_range_is_gone_whatever_was_in_it() {
         end_key: "c".into(),
         ..UnsafeDestroyRangeRequest::default()
     };
-    let answer = txn.client.unsafe_destroy_range(destroy).await.unwrap().into_inner();
-    assert_eq!((&answer.error[..], answer.region_error), ("", None));
+    let response = txn.client.unsafe_destroy_range(destroy).await.unwrap().into_inner();
+    assert_eq!((&response.error[..], response.region_error), ("", None));
     assert_eq!(txn.scan(100).await.len(), 1);
 }
 
@@ -84,14 +84,15 @@ fn starts(response: &SplitRegionResponse) -> Vec<Vec<u8>> {
         if region.start_key.is_empty() {
             Vec::new()
         } else {
-            key::decode_exact(&region.start_key).expect("start key should be an encoded transactional key")
+            key::decode_exact(&region.start_key)
+                .expect("start key should be an encoded transactional key")
         }
     };
     response.regions.iter().map(start).collect()
 }
 
 #[tokio::test]
-async fn a_region_is_split_at_the_keys_of_users() {
+async fn splits_region_at_user_keys() {
     let server = cluster(ApiMode::V1).await;
     let mut txn = Txn::at(&server, b"a").await;
     txn.put(10, 11, &["a", "m", "z"], "1").await;
@@ -101,14 +102,18 @@ async fn a_region_is_split_at_the_keys_of_users() {
         ..SplitRegionRequest::default()
     };
     let before = txn.context.clone();
-    let answer =
+    let response =
         txn.client.split_region(split(&before, &["x", "m", "x"])).await.unwrap().into_inner();
-    assert_eq!((answer.region_error.as_ref(), answer.errors.len()), (None, 0));
-    assert_eq!(starts(&answer), [&b""[..], b"m", b"x"]);
-    assert_eq!((&answer.left, &answer.right), (&None, &None), "left and right should be unset for a three-way split");
+    assert_eq!((response.region_error.as_ref(), response.errors.len()), (None, 0));
+    assert_eq!(starts(&response), [&b""[..], b"m", b"x"]);
+    assert_eq!(
+        (&response.left, &response.right),
+        (&None, &None),
+        "left and right should be unset for a three-way split"
+    );
     let version = |region: &proto::metapb::Region| region.region_epoch.unwrap().version;
-    assert!(answer.regions.iter().all(|region| version(region) == 3), "{answer:?}");
-    assert_eq!(answer.regions[0].id, before.region_id);
+    assert!(response.regions.iter().all(|region| version(region) == 3), "{response:?}");
+    assert_eq!(response.regions[0].id, before.region_id);
 
     // A request with the old epoch gets all three regions in the error. The scheduler also knows
     // about them.
@@ -116,7 +121,7 @@ async fn a_region_is_split_at_the_keys_of_users() {
     let current = stale.region_error.unwrap().epoch_not_match.unwrap().current_regions;
     assert_eq!(current.len(), 3);
     let mut last = Txn::at(&server, b"z").await;
-    assert_eq!(last.context.region_id, answer.regions[2].id);
+    assert_eq!(last.context.region_id, response.regions[2].id);
     while last.get(11, "z").await.region_error.is_some() {
         last = Txn::at(&server, b"z").await;
     }
@@ -161,7 +166,7 @@ async fn a_region_is_split_at_the_keys_of_users() {
 }
 
 #[tokio::test]
-async fn raw_keys_are_split_as_they_are_stored() {
+async fn raw_split_keys_use_stored_encoding() {
     for (api, stored) in
         [(ApiMode::V1, &b"r\0\0\0m"[..]), (ApiMode::V2, &b"r\0\0\0m\0\0\0\xfc"[..])]
     {
@@ -177,22 +182,22 @@ async fn raw_keys_are_split_as_they_are_stored() {
             is_raw_kv: true,
             ..SplitRegionRequest::default()
         };
-        let answer = tikv(&server).await.split_region(split).await.unwrap().into_inner();
-        assert_eq!((answer.region_error.as_ref(), answer.errors.len()), (None, 0));
-        assert_eq!(answer.regions[1].start_key, stored);
+        let response = tikv(&server).await.split_region(split).await.unwrap().into_inner();
+        assert_eq!((response.region_error.as_ref(), response.errors.len()), (None, 0));
+        assert_eq!(response.regions[1].start_key, stored);
     }
 }
 
 #[tokio::test]
-async fn a_raw_scan_goes_on_behind_the_longest_encoded_split_key() {
+async fn raw_scan_continues_past_longest_encoded_split_key() {
     let server = cluster(ApiMode::V1).await;
     let split = SplitRegionRequest {
         context: Some(context(&server, b"m").await),
         split_keys: vec![vec![b'm'; limits::KEY_BYTES_MAX].into()],
         ..SplitRegionRequest::default()
     };
-    let answer = tikv(&server).await.split_region(split).await.unwrap().into_inner();
-    assert!(limits::KEY_BYTES_MAX < answer.regions[1].start_key.len());
+    let response = tikv(&server).await.split_region(split).await.unwrap().into_inner();
+    assert!(limits::KEY_BYTES_MAX < response.regions[1].start_key.len());
     let endpoints = [server.ready().scheduler.unwrap().to_string()];
     let raw = client::Client::connect(endpoints, client::Options::default()).await.unwrap().raw();
     for key in ["a", "z"] {
@@ -206,7 +211,7 @@ async fn a_raw_scan_goes_on_behind_the_longest_encoded_split_key() {
 }
 
 #[tokio::test]
-async fn transactional_data_are_cut_at_encoded_keys_whatever_the_request_says() {
+async fn transactional_cluster_encodes_split_keys_despite_raw_flag() {
     let server = cluster(ApiMode::V1).await;
     Txn::at(&server, b"a").await.put(10, 11, &["a"], "v").await;
     let split = SplitRegionRequest {
@@ -215,6 +220,6 @@ async fn transactional_data_are_cut_at_encoded_keys_whatever_the_request_says() 
         is_raw_kv: true,
         ..SplitRegionRequest::default()
     };
-    let answer = tikv(&server).await.split_region(split).await.unwrap().into_inner();
-    assert_eq!(answer.regions[1].start_key, key::encode(b"m"));
+    let response = tikv(&server).await.split_region(split).await.unwrap().into_inner();
+    assert_eq!(response.regions[1].start_key, key::encode(b"m"));
 }

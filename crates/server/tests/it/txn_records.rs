@@ -21,7 +21,7 @@ const LONG: &str = const {
 };
 
 /// Writes two versions and a lock for `a`, one version and a rollback for `b`, and nothing for `c`.
-async fn some(txn: &mut Txn) {
+async fn write_fixture(txn: &mut Txn) {
     txn.put(10, 20, &["a"], LONG).await;
     txn.put(30, 40, &["a", "b"], "short").await;
     let context = Some(txn.context.clone());
@@ -37,16 +37,16 @@ async fn some(txn: &mut Txn) {
         secondaries: vec!["z".into()],
         ..PrewriteRequest::default()
     };
-    let answer = txn.client.kv_prewrite(prewrite).await.unwrap().into_inner();
-    assert_eq!(answer.errors, []);
+    let response = txn.client.kv_prewrite(prewrite).await.unwrap().into_inner();
+    assert_eq!(response.errors, []);
     let rollback = proto::kvrpcpb::BatchRollbackRequest {
         context,
         keys: vec!["b".into()],
         start_version: 60,
         ..Default::default()
     };
-    let answer = txn.client.kv_batch_rollback(rollback).await.unwrap().into_inner();
-    assert_eq!((answer.error, answer.region_error), (None, None));
+    let response = txn.client.kv_batch_rollback(rollback).await.unwrap().into_inner();
+    assert_eq!((response.error, response.region_error), (None, None));
 }
 
 fn keys_of(locks: &[LockInfo]) -> Vec<&str> {
@@ -81,10 +81,10 @@ fn info_of_a() -> MvccInfo {
 }
 
 #[tokio::test]
-async fn everything_of_a_key_is_shown_by_key_and_by_transaction() {
+async fn mvcc_info_by_key_and_by_start_ts() {
     let server = cluster(ApiMode::V1).await;
     let mut txn = Txn::at(&server, b"a").await;
-    some(&mut txn).await;
+    write_fixture(&mut txn).await;
     let context = Some(txn.context.clone());
     let by_key =
         |key: &'static str| MvccGetByKeyRequest { context: context.clone(), key: key.into() };
@@ -99,24 +99,24 @@ async fn everything_of_a_key_is_shown_by_key_and_by_transaction() {
         let found = txn.client.mvcc_get_by_start_ts(by_ts(start_ts)).await.unwrap().into_inner();
         assert_eq!((&found.error[..], found.region_error), ("", None));
         assert_eq!(found.key, key, "{start_ts}");
-        let has_it = found.info.is_some_and(|info| match key {
+        let is_expected = found.info.is_some_and(|info| match key {
             "a" => info == info_of_a(),
             _ => info.writes[0].r#type() == Op::Rollback && info.writes[0].commit_ts == 60,
         });
-        assert!(has_it, "{start_ts}");
+        assert!(is_expected, "{start_ts}");
     }
     let none = txn.client.mvcc_get_by_start_ts(by_ts(40)).await.unwrap().into_inner();
     assert!(none.key.is_empty() && none.info.is_none() && none.error.is_empty());
 
-    let mut elsewhere = context.clone().unwrap();
-    elsewhere.region_id += 1000;
-    let by_key = MvccGetByKeyRequest { context: Some(elsewhere), key: "a".into() };
+    let mut unknown_region = context.clone().unwrap();
+    unknown_region.region_id += 1000;
+    let by_key = MvccGetByKeyRequest { context: Some(unknown_region), key: "a".into() };
     let lost = txn.client.mvcc_get_by_key(by_key).await.unwrap().into_inner();
     assert!(lost.region_error.unwrap().region_not_found.is_some());
 }
 
 #[tokio::test]
-async fn locks_are_listed_by_range_version_and_limit_and_resolved_by_transaction() {
+async fn scans_locks_with_filters_and_resolves_by_transaction() {
     let server = cluster(ApiMode::V1).await;
     let mut txn = Txn::at(&server, b"a").await;
     let context = Some(txn.context.clone());
@@ -139,9 +139,9 @@ async fn locks_are_listed_by_range_version_and_limit_and_resolved_by_transaction
             end_key: end.to_owned().into(),
             limit,
         };
-        let answer = txn.client.kv_scan_lock(scan).await.unwrap().into_inner();
-        assert_eq!((answer.error, answer.region_error), (None, None));
-        assert_eq!(keys_of(&answer.locks), keys);
+        let response = txn.client.kv_scan_lock(scan).await.unwrap().into_inner();
+        assert_eq!((response.error, response.region_error), (None, None));
+        assert_eq!(keys_of(&response.locks), keys);
         if end.is_empty() {
             let scan = PhysicalScanLockRequest {
                 context: context.clone(),
@@ -149,9 +149,9 @@ async fn locks_are_listed_by_range_version_and_limit_and_resolved_by_transaction
                 start_key: start.to_owned().into(),
                 limit,
             };
-            let answer = txn.client.physical_scan_lock(scan).await.unwrap().into_inner();
-            assert_eq!(answer.error, "");
-            assert_eq!(keys_of(&answer.locks), keys);
+            let response = txn.client.physical_scan_lock(scan).await.unwrap().into_inner();
+            assert_eq!(response.error, "");
+            assert_eq!(keys_of(&response.locks), keys);
         }
     }
 
@@ -163,8 +163,8 @@ async fn locks_are_listed_by_range_version_and_limit_and_resolved_by_transaction
         txn_infos: infos.to_vec(),
         ..Default::default()
     };
-    let answer = txn.client.kv_resolve_lock(resolve).await.unwrap().into_inner();
-    assert_eq!((answer.error, answer.region_error), (None, None));
+    let response = txn.client.kv_resolve_lock(resolve).await.unwrap().into_inner();
+    assert_eq!((response.error, response.region_error), (None, None));
     assert_eq!(txn.get(15, "a").await.value, "1");
     assert!(txn.get(29, "b").await.not_found && txn.get(29, "c").await.not_found);
     assert!(txn.get(30, "d").await.error.unwrap().locked.is_some());

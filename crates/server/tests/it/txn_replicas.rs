@@ -12,7 +12,7 @@ use proto::{
     tikvpb::tikv_client::TikvClient,
 };
 use server::Server;
-use storage::VersionCollection;
+use storage::GcPass;
 use tonic::transport::{Channel, Endpoint};
 use types::{ApiMode, TimeStamp};
 
@@ -29,7 +29,7 @@ struct Replica {
 
 /// Starts three in-memory stores, each with a replica of the only region. `interval` is the
 /// resolved-ts advance interval, where zero disables advancing.
-async fn three(interval: Duration) -> (Server, Vec<Replica>) {
+async fn start_three_replicas(interval: Duration) -> (Server, Vec<Replica>) {
     let server = cluster_with(ApiMode::V1, |config| {
         config.node.stores = 3;
         config.resolved_ts.advance_ts_interval = interval;
@@ -41,8 +41,8 @@ async fn three(interval: Duration) -> (Server, Vec<Replica>) {
     let voters = loop {
         let request = pdpb::GetRegionRequest { header: header(&server), ..Default::default() };
         let region = pd.get_region(request).await.unwrap().into_inner().region.unwrap();
-        let votes = |peer: &metapb::Peer| peer.role() == metapb::PeerRole::Voter;
-        if region.peers.len() == 3 && region.peers.iter().all(votes) {
+        let is_voter = |peer: &metapb::Peer| peer.role() == metapb::PeerRole::Voter;
+        if region.peers.len() == 3 && region.peers.iter().all(is_voter) {
             break region.peers;
         }
     };
@@ -61,14 +61,18 @@ async fn three(interval: Duration) -> (Server, Vec<Replica>) {
 async fn now(server: &Server) -> u64 {
     let request = pdpb::TsoRequest { header: header(server), count: 1, ..Default::default() };
     let stream = pd(server).await.tso(tokio_stream::iter([request])).await;
-    let answer = stream.unwrap().into_inner().message().await.unwrap().unwrap();
-    let ts = answer.timestamp.unwrap();
+    let response = stream.unwrap().into_inner().message().await.unwrap().unwrap();
+    let ts = response.timestamp.unwrap();
     ((ts.physical as u64) << 18) + ts.logical as u64
 }
 
 impl Replica {
     /// Returns the context for a stale read or a replica read on this replica.
-    fn at(&self, leader: &kvrpcpb::Context, stale_read: bool) -> Option<kvrpcpb::Context> {
+    fn read_context(
+        &self,
+        leader: &kvrpcpb::Context,
+        stale_read: bool,
+    ) -> Option<kvrpcpb::Context> {
         let peer = Some(self.peer);
         let context = kvrpcpb::Context { peer, stale_read, ..leader.clone() };
         Some(kvrpcpb::Context { replica_read: !stale_read, ..context })
@@ -85,16 +89,19 @@ impl Replica {
     }
 
     /// Performs a stale read, retrying until the replica's safe timestamp reaches `version`.
-    async fn get_past(
+    async fn stale_get(
         &mut self,
         leader: &kvrpcpb::Context,
         key: &'static str,
         version: u64,
     ) -> GetResponse {
         loop {
-            let got = self.get(self.at(leader, true), key, version).await;
+            let got = self.get(self.read_context(leader, true), key, version).await;
             let Some(error) = &got.region_error else { return got };
-            let not_ready = error.data_is_not_ready.as_ref().expect("the only region error should be DataIsNotReady");
+            let not_ready = error
+                .data_is_not_ready
+                .as_ref()
+                .expect("the only region error should be DataIsNotReady");
             assert!(not_ready.safe_ts < version, "{not_ready:?}");
         }
     }
@@ -106,8 +113,8 @@ impl Replica {
 }
 
 #[tokio::test]
-async fn the_scheduler_says_up_to_where_replicas_show_the_past() {
-    let (server, replicas) = three(Duration::from_millis(20)).await;
+async fn scheduler_reports_min_resolved_ts() {
+    let (server, replicas) = start_three_replicas(Duration::from_millis(20)).await;
     let mut txn = Txn::at(&server, b"a").await;
     let start = now(&server).await;
     assert_eq!(txn.prewrite(start, vec![mutation(Op::Put, "a", "1")]).await, []);
@@ -115,9 +122,9 @@ async fn the_scheduler_says_up_to_where_replicas_show_the_past() {
     assert_eq!(txn.commit(start, commit, &["a"]).await.error, None);
     let get = async |query: &str| {
         let path = format!("/pd/api/v1/min-resolved-ts{query}");
-        let (status, answer) = http(server.ready().scheduler, "GET", &path, "").await;
-        assert_eq!(status, 200, "{query}: {answer}");
-        serde_json::from_str::<serde_json::Value>(&answer).unwrap()
+        let (status, response) = http(server.ready().scheduler, "GET", &path, "").await;
+        assert_eq!(status, 200, "{query}: {response}");
+        serde_json::from_str::<serde_json::Value>(&response).unwrap()
     };
     while get("").await["min_resolved_ts"].as_u64().unwrap() < commit {}
     let leader = txn.context.peer.unwrap().store_id.to_string();
@@ -126,7 +133,11 @@ async fn the_scheduler_says_up_to_where_replicas_show_the_past() {
     assert_eq!((&all["is_real_time"], stores.len()), (&true.into(), replicas.len()));
     for (id, ts) in stores {
         let ts = ts.as_u64().unwrap();
-        assert_eq!(ts != u64::MAX, *id == leader, "only store {leader} should report a resolved timestamp: {all}");
+        assert_eq!(
+            ts != u64::MAX,
+            *id == leader,
+            "only store {leader} should report a resolved timestamp: {all}"
+        );
     }
     let one = get(&format!("?scope={leader},77")).await;
     assert_eq!(one["stores_min_resolved_ts"]["77"], u64::MAX);
@@ -138,8 +149,8 @@ async fn the_scheduler_says_up_to_where_replicas_show_the_past() {
 }
 
 #[tokio::test]
-async fn every_replica_shows_the_past_up_to_where_it_has_all_of_it() {
-    let (server, mut replicas) = three(Duration::from_millis(20)).await;
+async fn replicas_serve_stale_reads_up_to_safe_ts() {
+    let (server, mut replicas) = start_three_replicas(Duration::from_millis(20)).await;
     let mut txn = Txn::at(&server, b"a").await;
     let leader = txn.context.clone();
     let mut commits = Vec::new();
@@ -151,10 +162,10 @@ async fn every_replica_shows_the_past_up_to_where_it_has_all_of_it() {
     }
     let later = now(&server).await;
     for replica in &mut replicas {
-        assert!(replica.get_past(&leader, "a", commits[0] - 1).await.not_found);
-        assert_eq!(replica.get_past(&leader, "a", commits[0]).await.value, "1");
-        assert_eq!(replica.get_past(&leader, "a", later).await.value, "2");
-        let context = replica.at(&leader, true);
+        assert!(replica.stale_get(&leader, "a", commits[0] - 1).await.not_found);
+        assert_eq!(replica.stale_get(&leader, "a", commits[0]).await.value, "1");
+        assert_eq!(replica.stale_get(&leader, "a", later).await.value, "2");
+        let context = replica.read_context(&leader, true);
         let scan = ScanRequest {
             context: context.clone(),
             limit: 9,
@@ -177,8 +188,8 @@ async fn every_replica_shows_the_past_up_to_where_it_has_all_of_it() {
     let between = now(&server).await;
     for replica in &mut replicas {
         while replica.safe_ts().await < start {}
-        assert_eq!(replica.get(replica.at(&leader, true), "a", start).await.value, "2");
-        let got = replica.get(replica.at(&leader, true), "a", between).await;
+        assert_eq!(replica.get(replica.read_context(&leader, true), "a", start).await.value, "2");
+        let got = replica.get(replica.read_context(&leader, true), "a", between).await;
         match replica.peer == leader.peer.unwrap() {
             // The leader serves the request as a normal read.
             true => assert!(got.error.unwrap().locked.is_some()),
@@ -192,21 +203,21 @@ async fn every_replica_shows_the_past_up_to_where_it_has_all_of_it() {
     let commit = now(&server).await;
     assert_eq!(txn.commit(start, commit, &["a"]).await.error, None);
     for replica in &mut replicas {
-        assert_eq!(replica.get_past(&leader, "a", between).await.value, "2");
-        assert_eq!(replica.get_past(&leader, "a", commit).await.value, "3");
+        assert_eq!(replica.stale_get(&leader, "a", between).await.value, "2");
+        assert_eq!(replica.stale_get(&leader, "a", commit).await.value, "3");
     }
 }
 
 #[tokio::test]
-async fn nobody_commits_in_the_past_of_a_read_at_a_follower() {
+async fn replica_read_pushes_commit_ts_past_read_ts() {
     // Disable resolved-ts, which would also advance the leader's max timestamp and mask the effect
     // of the reads.
-    let (server, mut replicas) = three(Duration::ZERO).await;
+    let (server, mut replicas) = start_three_replicas(Duration::ZERO).await;
     let mut txn = Txn::at(&server, b"a").await;
     let leader = txn.context.clone();
     for replica in &mut replicas {
         let (start, read_at) = (now(&server).await, now(&server).await);
-        let got = replica.get(replica.at(&leader, false), "a", read_at).await;
+        let got = replica.get(replica.read_context(&leader, false), "a", read_at).await;
         assert_eq!((got.region_error, got.error), (None, None));
         let request = PrewriteRequest {
             context: Some(leader.clone()),
@@ -220,7 +231,8 @@ async fn nobody_commits_in_the_past_of_a_read_at_a_follower() {
         let one = txn.client.kv_prewrite(request).await.unwrap().into_inner();
         assert!(one.errors.is_empty() && read_at < one.one_pc_commit_ts, "{one:?}");
         // The write is immediately visible on the replica at its commit timestamp.
-        let after = replica.get(replica.at(&leader, false), "a", one.one_pc_commit_ts).await;
+        let after =
+            replica.get(replica.read_context(&leader, false), "a", one.one_pc_commit_ts).await;
         assert_eq!((after.region_error, &after.value[..]), (None, &b"1"[..]));
         // The safe timestamp stays at zero because resolved-ts is disabled.
         assert_eq!(replica.safe_ts().await, 0);
@@ -230,24 +242,24 @@ async fn nobody_commits_in_the_past_of_a_read_at_a_follower() {
     assert_eq!(txn.prewrite(start, vec![mutation(Op::Put, "a", "2")]).await, []);
     let later = now(&server).await;
     for replica in &mut replicas {
-        let got = replica.get(replica.at(&leader, false), "a", later).await;
+        let got = replica.get(replica.read_context(&leader, false), "a", later).await;
         assert_eq!(got.error.unwrap().locked.unwrap().lock_version, start);
     }
 }
 
 /// Raw keys have only one version, so a stale read returns the current value.
 #[tokio::test]
-async fn a_stale_read_of_raw_data_is_one_of_the_present() {
-    let (server, mut replicas) = three(Duration::from_secs(1)).await;
+async fn raw_stale_read_returns_current_value() {
+    let (server, mut replicas) = start_three_replicas(Duration::from_secs(1)).await;
     let leader = context(&server, b"k").await;
     for value in ["1", "2"] {
         let context = Some(leader.clone());
         let put =
             RawPutRequest { context, key: "k".into(), value: value.into(), ..Default::default() };
-        let answer = tikv(&server).await.raw_put(put).await.unwrap().into_inner();
-        assert_eq!((answer.region_error, &answer.error[..]), (None, ""));
+        let response = tikv(&server).await.raw_put(put).await.unwrap().into_inner();
+        assert_eq!((response.region_error, &response.error[..]), (None, ""));
         for replica in &mut replicas {
-            let context = replica.at(&leader, true);
+            let context = replica.read_context(&leader, true);
             let get = RawGetRequest { context, key: "k".into(), ..RawGetRequest::default() };
             let got = replica.client.raw_get(get).await.unwrap().into_inner();
             assert_eq!((got.region_error, &got.value[..]), (None, value.as_bytes()));
@@ -257,17 +269,17 @@ async fn a_stale_read_of_raw_data_is_one_of_the_present() {
 
 /// Transfers the region's leadership to store `to`, and waits until the scheduler reports it.
 async fn transfer(server: &Server, region_id: u64, to: u64) {
-    let order =
+    let operator =
         format!(r#"{{"name":"transfer-leader","region_id":{region_id},"to_store_id":{to}}}"#);
     let path = "/pd/api/v1/operators";
-    let (status, body) = http(server.ready().scheduler, "POST", path, &order).await;
+    let (status, body) = http(server.ready().scheduler, "POST", path, &operator).await;
     assert_eq!(status, 200, "{body}");
     while context(server, b"").await.peer.is_none_or(|leader| leader.store_id != to) {}
 }
 
 #[tokio::test]
-async fn old_versions_go_too_where_a_region_comes_back_after_its_turn() {
-    let (server, replicas) = three(Duration::ZERO).await;
+async fn gc_revisits_region_after_regaining_leadership() {
+    let (server, replicas) = start_three_replicas(Duration::ZERO).await;
     let mut txn = Txn::at(&server, b"a").await;
     for start in [10, 20, 30] {
         txn.put(start, start + 1, &["a"], "1").await;
@@ -276,7 +288,7 @@ async fn old_versions_go_too_where_a_region_comes_back_after_its_turn() {
     let other = replicas.iter().map(|replica| replica.peer.store_id).find(|id| *id != own);
     transfer(&server, region, other.unwrap()).await;
     let storage = server.storage().unwrap();
-    let mut pass = VersionCollection::new(storage, TimeStamp(25));
+    let mut pass = GcPass::new(storage, TimeStamp(25));
     let mut removed = 0;
     while !pass.is_finished() {
         removed += pass.step(storage).await.unwrap();
@@ -284,25 +296,25 @@ async fn old_versions_go_too_where_a_region_comes_back_after_its_turn() {
     assert_eq!(removed, 0, "GC should skip a region that another store leads");
     transfer(&server, region, own).await;
     while removed == 0 {
-        pass.look_again(storage);
+        pass.queue_new_leaders(storage);
         removed += pass.step(storage).await.unwrap();
     }
     // A region that has been collected is not revisited.
     while !pass.is_finished() {
         pass.step(storage).await.unwrap();
     }
-    pass.look_again(storage);
+    pass.queue_new_leaders(storage);
     assert!(pass.is_finished());
 }
 
 #[tokio::test]
-async fn a_store_that_has_only_followed_destroys_the_right_keys() {
+async fn follower_encodes_destroy_range_bounds() {
     const KEY: &str = "table-0001/row";
-    let (server, mut replicas) = three(Duration::ZERO).await;
+    let (server, mut replicas) = start_three_replicas(Duration::ZERO).await;
     let mut txn = Txn::at(&server, b"a").await;
     txn.put(10, 11, &[KEY], "1").await;
     for replica in &mut replicas {
-        let context = replica.at(&txn.context, false);
+        let context = replica.read_context(&txn.context, false);
         assert_eq!(replica.get(context.clone(), KEY, 100).await.value, "1");
         // If these bounds were treated as raw keys, they would miss the key, whose encoding has a
         // marker byte after every eight bytes.
@@ -311,8 +323,8 @@ async fn a_store_that_has_only_followed_destroys_the_right_keys() {
             end_key: "table-0002".into(),
             ..UnsafeDestroyRangeRequest::default()
         };
-        let answer = replica.client.unsafe_destroy_range(destroy).await.unwrap().into_inner();
-        assert_eq!((&answer.error[..], answer.region_error), ("", None));
+        let response = replica.client.unsafe_destroy_range(destroy).await.unwrap().into_inner();
+        assert_eq!((&response.error[..], response.region_error), ("", None));
         assert!(replica.get(context, KEY, 100).await.not_found);
     }
 }

@@ -6,21 +6,21 @@ use std::{fmt, sync::Arc};
 
 use raft_log::RaftLog;
 use raftstore::{
-    Machine,
+    StateMachine,
     apply::Changes,
-    shell::{Commits, Desk, StoreHandle, Views},
+    shell::{Commits, ManualDriver, StoreHandle, Views},
     store::{Input, Response, Token},
 };
 use txn::Concurrency;
 use types::{ApiMode, Bytes, KeyRange, RegionError, TimeStamp};
 
 use super::{proposal::Ticket, resolved::Transactions};
-use crate::{command::Answer, machine::CommandMachine, safe_point::SafePoint};
+use crate::{command::CommandResult, machine::CommandMachine, safe_point::SafePoint};
 
 /// The request side of an externally driven store. Pass it to
 /// [`Storage::driven`](super::Storage::driven).
 pub struct Driven {
-    pub(super) handle: StoreHandle<Answer, Ticket>,
+    pub(super) handle: StoreHandle<CommandResult, Ticket>,
     pub(super) log: RaftLog,
     pub(super) safe_point: SafePoint,
     pub(super) memory: Arc<Concurrency>,
@@ -36,13 +36,13 @@ impl fmt::Debug for Driven {
 /// them.
 #[derive(Debug)]
 pub struct Driver {
-    desk: Desk<Answer, Ticket>,
+    manual_driver: ManualDriver<CommandResult, Ticket>,
     commits: Transactions,
 }
 
 /// Applies the Raft log entries that this crate proposes, on behalf of an external driver.
 #[derive(Debug)]
-pub struct Entries(CommandMachine);
+pub struct EntryApplier(CommandMachine);
 
 impl Driven {
     /// Creates the request side, the driver side and the entry applier of a store. The driver
@@ -52,40 +52,44 @@ impl Driven {
         log: RaftLog,
         views: Arc<Views>,
         last: Token,
-    ) -> (Driven, Driver, Entries) {
-        let (handle, desk) = Desk::open(views, last);
+    ) -> (Driven, Driver, EntryApplier) {
+        let (handle, manual_driver) = ManualDriver::open(views, last);
         let safe_point = SafePoint::default();
         let machine = CommandMachine { api, safe_point: safe_point.clone() };
         let memory = Arc::new(Concurrency::new());
         let commits = Transactions(Arc::clone(&memory));
-        (Driven { handle, log, safe_point, memory }, Driver { desk, commits }, Entries(machine))
+        (
+            Driven { handle, log, safe_point, memory },
+            Driver { manual_driver, commits },
+            EntryApplier(machine),
+        )
     }
 }
 
 impl Driver {
     /// Takes the inputs that have been queued for the store since the last call.
     pub fn inputs<A>(&mut self) -> Vec<Input<A>> {
-        self.desk.inputs()
+        self.manual_driver.inputs()
     }
 
     /// Registers a read of the stored key range `range` at `ts`. Returns whether no in-flight lock
     /// in the range can still commit at or below `ts`.
     pub fn are_over(&self, range: &KeyRange, ts: TimeStamp) -> bool {
-        self.commits.are_over(range, ts)
+        self.commits.check_read_ts(range, ts)
     }
 
     /// Completes a write request with its result, or fails a read request.
-    pub fn answer(&mut self, token: Token, result: Result<(), RegionError>) {
-        self.desk.answer(token, result.map(|()| Response::Written(Answer::Done)));
+    pub fn respond(&mut self, token: Token, result: Result<(), RegionError>) {
+        self.manual_driver.respond(token, result.map(|()| Response::Written(CommandResult::Done)));
     }
 
     /// Completes a read request that the store granted in `term`.
-    pub fn may_read(&mut self, token: Token, term: u64) {
-        self.desk.may_read(token, term);
+    pub fn grant_read(&mut self, token: Token, term: u64) {
+        self.manual_driver.allow_read(token, term);
     }
 }
 
-impl Entries {
+impl EntryApplier {
     /// Applies one entry's command to `changes`.
     ///
     /// # Errors
@@ -102,6 +106,6 @@ impl Entries {
     /// Raises the GC safe point before a Raft snapshot is installed. The snapshot may lack versions
     /// below `safe_point`.
     pub fn installing(&mut self, safe_point: TimeStamp) {
-        self.0.installing(safe_point);
+        self.0.before_install(safe_point);
     }
 }

@@ -17,7 +17,7 @@ use std::{
 
 use txn::{
     Concurrency, KeyError,
-    commands::{Command as TxnCommand, Outcome, PessimisticLock, PessimisticLockAnswer},
+    commands::{Command as TxnCommand, Outcome, PessimisticLock, PessimisticLockResponse},
 };
 use types::{
     Bytes, Cf, KeyMode, KeyRange, Modify, Region, RegionError, RegionId, RequestContext, TimeStamp,
@@ -28,39 +28,39 @@ use super::{
     Storage,
     latched::{LatchTable, Latched},
     lock_waits::{LockWait, WaitTable},
-    storage::Decidable,
+    storage::LeaderSnapshot,
     ts_limit::TsLimit,
 };
 use crate::{Error, Result, command::Command, raw::Routed, regions, safe_point::SafePoint};
 
 /// A pending TSO request. Resolves to a timestamp or an error message.
-pub type Asking = Pin<Box<dyn Future<Output = Result<TimeStamp, String>> + Send>>;
+pub type TimestampFuture = Pin<Box<dyn Future<Output = Result<TimeStamp, String>> + Send>>;
 
 /// The cluster's timestamp oracle (TSO).
-pub trait Timestamps: Send + Sync {
+pub trait TimestampOracle: Send + Sync {
     /// Fetches a timestamp that is greater than all previously allocated ones.
-    fn timestamp(&self) -> Asking;
+    fn timestamp(&self) -> TimestampFuture;
 }
 
 /// The maximum number of attempts to evaluate a command while the region's leadership changes.
-const ATTEMPTS: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 
 /// Commands of at least this many bytes run one at a time per region. From evaluation until apply,
 /// a command with many keys uses many times its size in memory.
-const TURN_BYTES_MIN: usize = 1 << 20;
+const LARGE_COMMAND_BYTES: usize = 1 << 20;
 
 /// The state shared by all transactional commands on a store.
 #[derive(Default)]
 pub(super) struct Executor {
     latches: LatchTable,
     /// Per-region permits for large commands. A command acquires its permit before any key latches.
-    turns: LatchTable,
+    permits: LatchTable,
     waits: WaitTable,
     memory: Arc<Concurrency>,
     /// For each region, the leader term in which `max_ts` was last synced with the TSO. The sync
     /// covers reads served by earlier leaders.
     synced: Mutex<BTreeMap<RegionId, u64>>,
-    pub(super) timestamps: Option<Arc<dyn Timestamps>>,
+    pub(super) timestamps: Option<Arc<dyn TimestampOracle>>,
     pub(super) ts_limit: TsLimit,
     /// An upper bound on the timestamps that the store saw before it started.
     pub(super) seen_before: TimeStamp,
@@ -69,11 +69,11 @@ pub(super) struct Executor {
 
 /// The guards of an evaluated command. They are held until its proposal completes.
 #[derive(Debug)]
-pub(super) struct Decided {
+pub(super) struct CommandGuards {
     _published: Published,
     _latched: Latched,
     _unlocks: Unlocks,
-    _turn: Option<Latched>,
+    _permit: Option<Latched>,
 }
 
 /// The locks that a command will release. Dropping this wakes a waiter for each lock. It is dropped
@@ -129,9 +129,9 @@ impl fmt::Debug for Published {
 
 /// The outcome of one attempt to acquire pessimistic locks.
 #[derive(Debug)]
-pub(super) enum Locking {
+pub(super) enum LockAttempt {
     /// The request acquired its locks or failed with a key error.
-    Done(Result<PessimisticLockAnswer, KeyError>),
+    Done(Result<PessimisticLockResponse, KeyError>),
     /// Another transaction holds one of the locks. The request should be retried when it is woken.
     Waits(LockWait),
 }
@@ -139,11 +139,11 @@ pub(super) enum Locking {
 impl Executor {
     pub(super) fn new(
         memory: Arc<Concurrency>,
-        timestamps: Option<Arc<dyn Timestamps>>,
+        timestamps: Option<Arc<dyn TimestampOracle>>,
         safe_point: SafePoint,
         seen_before: TimeStamp,
     ) -> Executor {
-        let ts_limit = TsLimit::covered(seen_before);
+        let ts_limit = TsLimit::new(seen_before);
         Executor { memory, timestamps, safe_point, seen_before, ts_limit, ..Executor::default() }
     }
 
@@ -160,8 +160,8 @@ impl Executor {
 
     /// Acquires the exclusive permit to persist a timestamp. It uses the empty key, which cannot
     /// collide with a region's permit.
-    pub(super) async fn turn_to_record(&self) -> Latched {
-        self.turns.acquire(vec![Bytes::new()]).await
+    pub(super) async fn acquire_record_permit(&self) -> Latched {
+        self.permits.acquire(vec![Bytes::new()]).await
     }
 
     /// Checks a read at `version` against the GC safe point. Must be called after taking the
@@ -186,8 +186,8 @@ impl Storage {
         &self,
         ctx: &RequestContext,
         command: C,
-    ) -> Result<Result<C::Answer, KeyError>> {
-        self.decide_and_write(ctx, &command, |error| error).await
+    ) -> Result<Result<C::Response, KeyError>> {
+        self.evaluate_and_write(ctx, &command, |error| error).await
     }
 
     /// Tries to acquire pessimistic locks. If another transaction holds one of them, joins that
@@ -200,17 +200,17 @@ impl Storage {
         &self,
         ctx: &RequestContext,
         command: &PessimisticLock,
-    ) -> Result<Locking> {
+    ) -> Result<LockAttempt> {
         let waits = &self.inner().executor().waits;
         let enqueue = |error| match error {
             KeyError::Locked(locked) if waits.len() < limits::LOCK_WAITS_MAX => {
-                Locking::Waits(waits.wait(locked, command.start_ts))
+                LockAttempt::Waits(waits.wait(locked, command.start_ts))
             }
-            error => Locking::Done(Err(error)),
+            error => LockAttempt::Done(Err(error)),
         };
-        match self.decide_and_write(ctx, command, enqueue).await? {
-            Ok(answer) => Ok(Locking::Done(Ok(answer))),
-            Err(refused) => Ok(refused),
+        match self.evaluate_and_write(ctx, command, enqueue).await? {
+            Ok(answer) => Ok(LockAttempt::Done(Ok(answer))),
+            Err(attempt) => Ok(attempt),
         }
     }
 
@@ -228,12 +228,12 @@ impl Storage {
     /// Evaluates a command, proposes its changes and waits for them to be applied. Key errors are
     /// passed to `on_key_error`. For an error from the evaluation, the latches are still held
     /// during that call.
-    async fn decide_and_write<C: TxnCommand, E>(
+    async fn evaluate_and_write<C: TxnCommand, E>(
         &self,
         ctx: &RequestContext,
         command: &C,
-        refuse: impl FnOnce(KeyError) -> E,
-    ) -> Result<Result<C::Answer, E>> {
+        on_key_error: impl FnOnce(KeyError) -> E,
+    ) -> Result<Result<C::Response, E>> {
         let inner = self.inner();
         let size = command.bytes();
         if limits::ENTRY_BYTES_MAX < size {
@@ -247,15 +247,15 @@ impl Storage {
             regions::check_key(&region, &key::encode(key))?;
         }
         if let Some(ts) = command.latest_ts()
-            && let Err(error) = self.check_given_out(ts).await?
+            && let Err(error) = self.check_allocated(ts).await?
         {
-            return Ok(Err(refuse(error)));
+            return Ok(Err(on_key_error(error)));
         }
-        inner.latch(KeyMode::Txn).await?;
+        inner.pin_key_mode(KeyMode::Txn).await?;
         let executor = inner.executor();
-        let turn = if TURN_BYTES_MIN <= size {
+        let permit = if LARGE_COMMAND_BYTES <= size {
             let region = Bytes::copy_from_slice(&region.id.0.to_be_bytes());
-            Some(executor.turns.acquire(vec![region]).await)
+            Some(executor.permits.acquire(vec![region]).await)
         } else {
             None
         };
@@ -264,21 +264,23 @@ impl Storage {
         if let Some(ts) = command.raises_max_ts() {
             executor.memory.raise_max_ts(ts);
         }
-        let collects_below = command.collects_below();
+        let gc_safe_point = command.gc_safe_point();
         let mut attempts = 0;
-        let (term, Outcome { changes, answer }) = loop {
+        let (term, Outcome { changes, response: answer }) = loop {
             attempts += 1;
-            if ATTEMPTS < attempts {
+            if ATTEMPTS_MAX < attempts {
                 return Err(RegionError::NotLeader { region: region.id, leader: None }.into());
             }
             if command.needs_max_ts() {
                 self.sync_max_ts(&region).await?;
             }
-            if turn.is_some() {
+            if permit.is_some() {
                 // The task may have migrated back to the main runtime while it was waiting.
-                runtime::aside::turn().await;
+                runtime::offload::enter_heavy().await;
             }
-            let Some(Decidable { snapshot, term, has_lease }) = inner.to_decide_on(&region)? else {
+            let Some(LeaderSnapshot { snapshot, term, has_lease }) =
+                inner.leader_snapshot(&region)?
+            else {
                 // The leader has not applied an entry in its term yet. A read index request waits
                 // for that.
                 self.view_by_index(ctx).await?;
@@ -287,41 +289,45 @@ impl Storage {
             if command.needs_max_ts() && executor.synced().get(&region.id) != Some(&term) {
                 continue;
             }
-            if let Some(start_ts) = command.begins_at()
+            if let Some(start_ts) = command.start_ts_to_check()
                 && let Err(error) = executor.safe_point.check_start(start_ts)
             {
-                return Ok(Err(refuse(error)));
+                return Ok(Err(on_key_error(error)));
             }
-            let ran = command.run(&*snapshot, &executor.memory);
-            let writes = matches!(&ran, Ok(outcome) if !outcome.changes.is_empty());
+            let result = command.run(&*snapshot, &executor.memory);
+            let writes = matches!(&result, Ok(outcome) if !outcome.changes.is_empty());
             if !writes && !has_lease {
                 // A proposal from a stale term is rejected, which protects writes. A response
                 // without a proposal has no such protection, so confirm that this peer is still the
                 // leader.
                 self.view_by_index(ctx).await?;
-                if inner.leads_in(region.id) != Some(term) {
+                if inner.leader_term(region.id) != Some(term) {
                     continue;
                 }
             }
-            match ran {
+            match result {
                 Ok(outcome) => break (term, outcome),
-                Err(txn::Error::Key(error)) => return Ok(Err(refuse(error))),
+                Err(txn::Error::Key(error)) => return Ok(Err(on_key_error(error))),
                 Err(error) => return Err(self.txn_error(error)),
             }
         };
         let keys = C::published(&answer).to_vec();
         let published = Published { memory: Arc::clone(&executor.memory), keys };
         let unlocks = Unlocks::of(&changes, &executor.waits);
-        let decided =
-            Decided { _published: published, _latched: latched, _unlocks: unlocks, _turn: turn };
+        let guards = CommandGuards {
+            _published: published,
+            _latched: latched,
+            _unlocks: unlocks,
+            _permit: permit,
+        };
         if !changes.is_empty() {
-            let is_urgent = ctx.allowed_on_almost_full || !command.brings_data();
-            let command = match collects_below {
+            let is_urgent = ctx.allowed_on_almost_full || !command.adds_data();
+            let command = match gc_safe_point {
                 None => Command::Changes(changes),
                 // Every replica raises its safe point when it applies this command.
-                Some(safe_point) => Command::Collect { safe_point, changes },
+                Some(safe_point) => Command::Gc { safe_point, changes },
             };
-            inner.propose_decided(Routed::new(region, command, is_urgent), term, decided).await?;
+            inner.propose_evaluated(Routed::new(region, command, is_urgent), term, guards).await?;
         }
         Ok(Ok(answer))
     }
@@ -334,12 +340,12 @@ impl Storage {
     /// Returns an inner key error if an in-flight lock in `range` may still commit at or below
     /// `version`, or if the TSO has not allocated `version` yet. Returns an outer error if the
     /// scheduler is unavailable and `version` cannot be validated.
-    pub async fn txn_raise(
+    pub async fn txn_raise_max_ts(
         &self,
         range: &KeyRange,
         version: TimeStamp,
     ) -> Result<Result<(), KeyError>> {
-        if let Err(error) = self.check_given_out(version).await? {
+        if let Err(error) = self.check_allocated(version).await? {
             return Ok(Err(error));
         }
         let memory = &self.inner().executor().memory;
@@ -353,7 +359,7 @@ impl Storage {
     /// async commit or 1PC transaction could choose a commit timestamp below one of those reads.
     async fn sync_max_ts(&self, region: &Region) -> Result<()> {
         let executor = self.inner().executor();
-        let Some(term) = self.inner().leads_in(region.id) else { return Ok(()) };
+        let Some(term) = self.inner().leader_term(region.id) else { return Ok(()) };
         if executor.synced().get(&region.id) == Some(&term) {
             return Ok(());
         }
@@ -370,7 +376,7 @@ impl Storage {
             let reason = format!("failed to get a timestamp from the scheduler: {reason}");
             RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_STOPPED_AFTER }
         })?;
-        self.learn_given(now).await?;
+        self.observe_tso(now).await?;
         executor.memory.raise_max_ts(now);
         executor.synced().insert(region.id, term);
         Ok(())

@@ -16,13 +16,13 @@ impl Storage {
     /// # Errors
     ///
     /// Returns the same errors as a raw read.
-    pub async fn txn_look<T>(
+    pub async fn txn_inspect<T>(
         &self,
         ctx: &RequestContext,
-        look: impl FnOnce(&dyn Snapshot, &Region) -> Result<T, txn::Error>,
+        inspect: impl FnOnce(&dyn Snapshot, &Region) -> Result<T, txn::Error>,
     ) -> Result<T> {
         let (snapshot, region) = self.txn_snapshot(ctx).await?;
-        self.with_txn_records(&*snapshot, |records| look(records, &region))
+        self.with_txn_records(&*snapshot, |records| inspect(records, &region))
             .map_err(|error| self.txn_error(error))
     }
 
@@ -32,16 +32,16 @@ impl Storage {
     /// # Errors
     ///
     /// Returns the same errors as a raw read.
-    pub fn txn_look_at<T>(
+    pub fn txn_inspect_view<T>(
         &self,
         view: &View,
         ctx: &RequestContext,
-        look: impl FnOnce(&dyn Snapshot, &Region) -> Result<T, txn::Error>,
+        inspect: impl FnOnce(&dyn Snapshot, &Region) -> Result<T, txn::Error>,
     ) -> Result<T> {
         let ctx = &ctx.for_leader();
         self.inner().check_txn_read(ctx, &[])?;
         let (snapshot, region) = view.clone().region(ctx)?;
-        self.with_txn_records(&*snapshot, |records| look(records, &region))
+        self.with_txn_records(&*snapshot, |records| inspect(records, &region))
             .map_err(|error| self.txn_error(error))
     }
 
@@ -51,14 +51,14 @@ impl Storage {
     /// # Errors
     ///
     /// Returns an error if the engine fails or the cluster does not hold transactional data.
-    pub fn look_locally<T>(
+    pub fn txn_inspect_local<T>(
         &self,
         ctx: &RequestContext,
-        look: impl FnOnce(&dyn Snapshot) -> Result<T, txn::Error>,
+        inspect: impl FnOnce(&dyn Snapshot) -> Result<T, txn::Error>,
     ) -> Result<T> {
         self.inner().check_txn_read(ctx, &[])?;
         let snapshot = self.view()?.into_snapshot();
-        self.with_txn_records(&*snapshot, look).map_err(|error| self.txn_error(error))
+        self.with_txn_records(&*snapshot, inspect).map_err(|error| self.txn_error(error))
     }
 
     /// Checks that the user key range `range` is within the request's region. An empty bound means
@@ -99,7 +99,7 @@ impl Storage {
         let ctx = &ctx.for_leader();
         self.inner().check_txn_read(ctx, &[])?;
         match self.view()?.region(ctx) {
-            Err(Error::LeaseLapsed) => self.view_by_index(ctx).await?.region(ctx),
+            Err(Error::LeaseExpired) => self.view_by_index(ctx).await?.region(ctx),
             view => view,
         }
     }

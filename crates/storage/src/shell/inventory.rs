@@ -18,8 +18,8 @@ impl Storage {
         inventory::take(replicated.engine(), replicated.log(), self.seen()?)
     }
 
-    /// Recovers a region that has lost its quorum. `kind` is [`RequestKind::GoOnAlone`] or
-    /// [`RequestKind::BeginEmpty`]. The proposal completes once recovery has started.
+    /// Recovers a region that has lost its quorum. `kind` is [`RequestKind::ForceLeader`] or
+    /// [`RequestKind::CreateEmpty`]. The proposal completes once recovery has started.
     pub fn recover_region(
         &self,
         region: RegionId,
@@ -27,7 +27,7 @@ impl Storage {
         kind: RequestKind,
     ) -> Proposal<()> {
         let (slot, ticket) = Slot::new();
-        self.raft().0.ask(region, epoch, kind, ticket);
+        self.raft().0.request(region, epoch, kind, ticket);
         Proposal::proposed(slot)
     }
 }

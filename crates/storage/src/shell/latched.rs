@@ -11,7 +11,7 @@ use std::{
 use txn::Latches;
 use types::Bytes;
 
-use super::parking::Parking;
+use super::wait_list::WaitList;
 
 /// The latch table of a store. Clones share the table.
 #[derive(Clone, Debug, Default)]
@@ -20,10 +20,10 @@ pub(super) struct LatchTable(Arc<Mutex<Table>>);
 #[derive(Debug, Default)]
 struct Table {
     latches: Latches,
-    last: u64,
+    last_id: u64,
     /// The commands that are waiting for latches, including those that were notified but not yet
     /// polled.
-    parking: Parking,
+    wait_list: WaitList,
 }
 
 /// A guard for latches that are held or queued for. They are released when the last clone is
@@ -43,13 +43,13 @@ impl LatchTable {
     pub(super) async fn acquire(&self, keys: Vec<Bytes>) -> Latched {
         let (id, has_all) = {
             let mut table = self.table();
-            table.last += 1;
-            let id = table.last;
+            table.last_id += 1;
+            let id = table.last_id;
             (id, table.latches.acquire(id, keys))
         };
         let latched = Latched(Arc::new(LatchGuard { id, table: self.clone() }));
         if !has_all {
-            poll_fn(|cx| self.table().parking.poll(id, cx)).await;
+            poll_fn(|cx| self.table().wait_list.poll(id, cx)).await;
         }
         latched
     }
@@ -64,9 +64,9 @@ impl Drop for LatchGuard {
     fn drop(&mut self) {
         let wakers: Vec<Waker> = {
             let mut table = self.table.table();
-            table.parking.leave(self.id);
+            table.wait_list.remove(self.id);
             let next = table.latches.release(self.id);
-            next.into_iter().filter_map(|id| table.parking.name(id)).collect()
+            next.into_iter().filter_map(|id| table.wait_list.notify(id)).collect()
         };
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_goes_on_when_the_last_holder_is_through() {
+    fn waiter_proceeds_after_last_guard_is_dropped() {
         let table = LatchTable::default();
         let mut cx = Context::from_waker(Waker::noop());
         let Poll::Ready(first) = pin!(table.acquire(keys(&["a", "b"]))).poll(&mut cx) else {
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_up_waiting_lets_others_pass() {
+    fn cancelled_waiter_does_not_block_others() {
         let table = LatchTable::default();
         let mut cx = Context::from_waker(Waker::noop());
         let Poll::Ready(first) = pin!(table.acquire(keys(&["a"]))).poll(&mut cx) else {

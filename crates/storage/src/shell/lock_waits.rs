@@ -10,7 +10,7 @@ use std::{
 use txn::{LockInfo, LockWaits};
 use types::{Bytes, TimeStamp};
 
-use super::parking::Parking;
+use super::wait_list::WaitList;
 
 /// The lock wait queues of a store. Clones share the queues.
 #[derive(Clone, Debug, Default)]
@@ -19,8 +19,8 @@ pub(super) struct WaitTable(Arc<Mutex<Table>>);
 #[derive(Debug, Default)]
 struct Table {
     waits: LockWaits,
-    last: u64,
-    parking: Parking,
+    last_id: u64,
+    wait_list: WaitList,
 }
 
 /// A request's entry in the wait queue of a lock. Dropping it leaves the queue.
@@ -35,8 +35,8 @@ impl LockWait {
     /// Waits until this request is woken because the lock may have been released. The caller should
     /// retry the request. If it does not take the lock, it must wake the next waiter with
     /// [`Storage::wake_next`](super::Storage::wake_next).
-    pub(super) async fn turn(&mut self) {
-        poll_fn(|cx| self.table.table().parking.poll(self.id, cx)).await;
+    pub(super) async fn notified(&mut self) {
+        poll_fn(|cx| self.table.table().wait_list.poll(self.id, cx)).await;
     }
 }
 
@@ -45,8 +45,8 @@ impl WaitTable {
     /// it cannot miss the lock's release.
     pub(super) fn wait(&self, locked: Box<LockInfo>, start_ts: TimeStamp) -> LockWait {
         let mut table = self.table();
-        table.last += 1;
-        let id = table.last;
+        table.last_id += 1;
+        let id = table.last_id;
         table.waits.wait(id, locked.key.clone(), start_ts);
         LockWait { locked, id, table: self.clone() }
     }
@@ -55,7 +55,7 @@ impl WaitTable {
     pub(super) fn wake_next(&self, key: &Bytes) {
         let waker = {
             let mut table = self.table();
-            table.waits.next(key).and_then(|id| table.parking.name(id))
+            table.waits.next(key).and_then(|id| table.wait_list.notify(id))
         };
         if let Some(waker) = waker {
             waker.wake();
@@ -80,13 +80,13 @@ impl WaitTable {
 
 impl Drop for LockWait {
     fn drop(&mut self) {
-        let had_its_turn = {
+        let was_notified = {
             let mut table = self.table.table();
             table.waits.leave(self.id);
-            table.parking.leave(self.id)
+            table.wait_list.remove(self.id)
         };
         // This waiter will not use its wakeup, so pass it on.
-        if had_its_turn {
+        if was_notified {
             self.table.wake_next(&self.locked.key);
         }
     }
@@ -115,27 +115,27 @@ mod tests {
         Box::new(lock.info(&txn::Key::new(Bytes::from_static(key.as_bytes()))))
     }
 
-    fn has_turn(wait: &mut LockWait) -> bool {
+    fn is_notified(wait: &mut LockWait) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
-        pin!(wait.turn()).poll(&mut cx) == Poll::Ready(())
+        pin!(wait.notified()).poll(&mut cx) == Poll::Ready(())
     }
 
     #[test]
-    fn the_turn_goes_to_the_oldest_and_on_if_it_has_gone() {
+    fn wakes_oldest_waiter_and_passes_on_unused_wakeup() {
         let table = WaitTable::default();
         let mut young = table.wait(locked("a"), TimeStamp(20));
         let mut old = table.wait(locked("a"), TimeStamp(10));
         let mut other = table.wait(locked("b"), TimeStamp(5));
         table.wake_next(&Bytes::from_static(b"a"));
-        assert!(!has_turn(&mut young) && !has_turn(&mut other));
+        assert!(!is_notified(&mut young) && !is_notified(&mut other));
         // The oldest waiter is cancelled before it observes its wakeup.
         drop(old);
-        assert!(has_turn(&mut young));
+        assert!(is_notified(&mut young));
         assert!(!table.is_empty());
         drop((young, other));
         assert!(table.is_empty());
         old = table.wait(locked("a"), TimeStamp(10));
         table.wake_next(&Bytes::from_static(b"a"));
-        assert!(has_turn(&mut old) && !has_turn(&mut old));
+        assert!(is_notified(&mut old) && !is_notified(&mut old));
     }
 }

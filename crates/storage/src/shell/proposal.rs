@@ -17,8 +17,8 @@ use std::{
 
 use types::RegionError;
 
-use super::{executor::Decided, storage::Inner};
-use crate::{Error, Latching, Result, Swapped, command::Answer, raw::Routed};
+use super::{executor::CommandGuards, storage::Inner};
+use crate::{Error, PinKeyModeFuture, Result, Swapped, command::CommandResult, raw::Routed};
 
 /// A proposed write. Await it on any runtime, or block on it with [`wait`](Proposal::wait).
 ///
@@ -34,31 +34,31 @@ use crate::{Error, Latching, Result, Swapped, command::Answer, raw::Routed};
 #[must_use = "the result reports whether the write was applied"]
 pub struct Proposal<T> {
     state: State,
-    answer: PhantomData<fn() -> T>,
+    result: PhantomData<fn() -> T>,
 }
 
 enum State {
     /// The command was rejected before it was proposed.
-    Refused(Error),
+    Rejected(Error),
     /// The command is waiting for the scheduler to pin the key mode.
-    Latching(Box<Latch>),
+    PinningKeyMode(Box<PendingPin>),
     /// The command was proposed and is in flight or complete.
     Proposed(Arc<Slot>),
     /// The result was returned to the caller.
     Finished,
 }
 
-struct Latch {
-    asking: Latching,
+struct PendingPin {
+    key_mode: PinKeyModeFuture,
     storage: Arc<Inner>,
     command: Option<Routed>,
 }
 
 /// A type that a command's result converts to. Implemented for the return types of
 /// [`crate::Storage`]'s writes.
-pub trait FromAnswer: sealed::Sealed + Sized {}
+pub trait FromCommandResult: sealed::Sealed + Sized {}
 
-impl<T: sealed::Sealed> FromAnswer for T {}
+impl<T: sealed::Sealed> FromCommandResult for T {}
 
 /// The term in which a read was granted.
 #[derive(Clone, Copy, Debug)]
@@ -67,46 +67,46 @@ pub(super) struct ReadTerm(pub(super) u64);
 mod sealed {
     use types::Region;
 
-    use super::{Answer, ReadTerm, Swapped};
+    use super::{CommandResult, ReadTerm, Swapped};
 
     /// Converts a command result to the type that the caller expects.
     pub trait Sealed: Sized {
         #[doc(hidden)]
         #[expect(private_interfaces, reason = "the trait is sealed, so only this crate calls it")]
-        fn from_answer(answer: Answer) -> Option<Self>;
+        fn from_result(result: CommandResult) -> Option<Self>;
     }
 
     #[expect(private_interfaces, reason = "the trait is sealed, so only this crate calls it")]
     impl Sealed for () {
-        fn from_answer(answer: Answer) -> Option<()> {
-            matches!(answer, Answer::Done).then_some(())
+        fn from_result(result: CommandResult) -> Option<()> {
+            matches!(result, CommandResult::Done).then_some(())
         }
     }
 
     impl Sealed for ReadTerm {
-        fn from_answer(answer: Answer) -> Option<ReadTerm> {
-            if let Answer::Readable { term } = answer { Some(ReadTerm(term)) } else { None }
+        fn from_result(result: CommandResult) -> Option<ReadTerm> {
+            if let CommandResult::Readable { term } = result { Some(ReadTerm(term)) } else { None }
         }
     }
 
     #[expect(private_interfaces, reason = "the trait is sealed, so only this crate calls it")]
     impl Sealed for Swapped {
-        fn from_answer(answer: Answer) -> Option<Swapped> {
-            if let Answer::Swapped(swapped) = answer { Some(swapped) } else { None }
+        fn from_result(result: CommandResult) -> Option<Swapped> {
+            if let CommandResult::Swapped(swapped) = result { Some(swapped) } else { None }
         }
     }
 
     #[expect(private_interfaces, reason = "the trait is sealed, so only this crate calls it")]
     impl Sealed for Vec<Region> {
-        fn from_answer(answer: Answer) -> Option<Vec<Region>> {
-            if let Answer::Changed(regions) = answer { Some(regions) } else { None }
+        fn from_result(result: CommandResult) -> Option<Vec<Region>> {
+            if let CommandResult::Changed(regions) = result { Some(regions) } else { None }
         }
     }
 
     #[expect(private_interfaces, reason = "the trait is sealed, so only this crate calls it")]
     impl Sealed for u64 {
-        fn from_answer(answer: Answer) -> Option<u64> {
-            if let Answer::Removed(removed) = answer { Some(removed) } else { None }
+        fn from_result(result: CommandResult) -> Option<u64> {
+            if let CommandResult::Removed(removed) = result { Some(removed) } else { None }
         }
     }
 }
@@ -122,7 +122,7 @@ enum Content {
     #[default]
     Empty,
     Awaited(Waker),
-    Answered(Result<Answer>),
+    Completed(Result<CommandResult>),
     Taken,
 }
 
@@ -130,13 +130,13 @@ impl Slot {
     /// Creates an empty slot and the ticket that completes it.
     pub(super) fn new() -> (Arc<Slot>, Ticket) {
         let slot = Arc::new(Slot::default());
-        (slot.clone(), Ticket { slot: Some(slot), decided: None })
+        (slot.clone(), Ticket { slot: Some(slot), guards: None })
     }
 
     /// Like [`new`](Slot::new), but the ticket holds `guards` until it completes the slot.
-    pub(super) fn keeping(decided: Decided) -> (Arc<Slot>, Ticket) {
+    pub(super) fn with_guards(guards: CommandGuards) -> (Arc<Slot>, Ticket) {
         let slot = Arc::new(Slot::default());
-        (slot.clone(), Ticket { slot: Some(slot), decided: Some(Box::new(decided)) })
+        (slot.clone(), Ticket { slot: Some(slot), guards: Some(Box::new(guards)) })
     }
 
     fn content(&self) -> MutexGuard<'_, Content> {
@@ -144,14 +144,14 @@ impl Slot {
         self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn put(&self, answer: Result<Answer>) -> Option<Waker> {
-        match mem::replace(&mut *self.content(), Content::Answered(answer)) {
+    fn put(&self, result: Result<CommandResult>) -> Option<Waker> {
+        match mem::replace(&mut *self.content(), Content::Completed(result)) {
             Content::Awaited(waker) => Some(waker),
-            Content::Empty | Content::Answered(_) | Content::Taken => None,
+            Content::Empty | Content::Completed(_) | Content::Taken => None,
         }
     }
 
-    fn poll(&self, cx: &Context<'_>) -> Poll<Result<Answer>> {
+    fn poll(&self, cx: &Context<'_>) -> Poll<Result<CommandResult>> {
         let mut content = self.content();
         if let Content::Awaited(waker) = &*content
             && waker.will_wake(cx.waker())
@@ -163,7 +163,7 @@ impl Slot {
                 *content = Content::Awaited(cx.waker().clone());
                 Poll::Pending
             }
-            Content::Answered(answer) => Poll::Ready(answer),
+            Content::Completed(result) => Poll::Ready(result),
             Content::Taken => unreachable!("slot polled after its result was taken"),
         }
     }
@@ -174,21 +174,23 @@ impl Slot {
 pub(super) struct Ticket {
     slot: Option<Arc<Slot>>,
     #[expect(dead_code, reason = "only held for its Drop impl")]
-    decided: Option<Box<Decided>>,
+    guards: Option<Box<CommandGuards>>,
 }
 
 impl Ticket {
     /// Stores the result and returns the caller's waker. This allows completing many tickets before
     /// waking any callers.
-    pub(super) fn answer(mut self, answer: Result<Answer>) -> Option<Waker> {
-        self.slot.take().and_then(|slot| slot.put(answer))
+    pub(super) fn complete(mut self, result: Result<CommandResult>) -> Option<Waker> {
+        self.slot.take().and_then(|slot| slot.put(result))
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
         let Some(slot) = self.slot.take() else { return };
-        if let Some(waker) = slot.put(Err(undetermined("the store stopped before the request completed"))) {
+        if let Some(waker) =
+            slot.put(Err(undetermined("the store stopped before the request completed")))
+        {
             waker.wake();
         }
     }
@@ -201,23 +203,27 @@ pub(super) fn undetermined(reason: impl fmt::Display) -> Error {
 
 impl<T> Proposal<T> {
     /// Creates a proposal that fails immediately with `error`.
-    pub(super) fn refused(error: Error) -> Proposal<T> {
-        Proposal { state: State::Refused(error), answer: PhantomData }
+    pub(super) fn rejected(error: Error) -> Proposal<T> {
+        Proposal { state: State::Rejected(error), result: PhantomData }
     }
 
     /// Creates an in-flight proposal whose result will arrive in `slot`.
     pub(super) fn proposed(slot: Arc<Slot>) -> Proposal<T> {
-        Proposal { state: State::Proposed(slot), answer: PhantomData }
+        Proposal { state: State::Proposed(slot), result: PhantomData }
     }
 
     /// Creates a proposal that waits for the key mode to be pinned before it proposes `command`.
-    pub(super) fn latching(asking: Latching, storage: Arc<Inner>, command: Routed) -> Proposal<T> {
-        let latch = Latch { asking, storage, command: Some(command) };
-        Proposal { state: State::Latching(Box::new(latch)), answer: PhantomData }
+    pub(super) fn pinning_key_mode(
+        key_mode: PinKeyModeFuture,
+        storage: Arc<Inner>,
+        command: Routed,
+    ) -> Proposal<T> {
+        let pending = PendingPin { key_mode, storage, command: Some(command) };
+        Proposal { state: State::PinningKeyMode(Box::new(pending)), result: PhantomData }
     }
 }
 
-impl<T: FromAnswer> Proposal<T> {
+impl<T: FromCommandResult> Proposal<T> {
     /// Blocks the current thread until the result is available. Must not be called from async
     /// tasks.
     pub fn wait(self) -> Result<T> {
@@ -226,7 +232,7 @@ impl<T: FromAnswer> Proposal<T> {
         let mut proposal = pin!(self);
         loop {
             match proposal.as_mut().poll(&mut cx) {
-                Poll::Ready(answer) => return answer,
+                Poll::Ready(result) => return result,
                 Poll::Pending => thread::park(),
             }
         }
@@ -241,35 +247,35 @@ impl Wake for Unpark {
     }
 }
 
-impl<T: FromAnswer> Future for Proposal<T> {
+impl<T: FromCommandResult> Future for Proposal<T> {
     type Output = Result<T>;
 
     fn poll(mut self: Pin<&mut Proposal<T>>, cx: &mut Context<'_>) -> Poll<Result<T>> {
         loop {
             match mem::replace(&mut self.state, State::Finished) {
-                State::Refused(error) => return Poll::Ready(Err(error)),
-                State::Latching(mut latch) => match latch.asking.as_mut().poll(cx) {
+                State::Rejected(error) => return Poll::Ready(Err(error)),
+                State::PinningKeyMode(mut pending) => match pending.key_mode.as_mut().poll(cx) {
                     Poll::Pending => {
-                        self.state = State::Latching(latch);
+                        self.state = State::PinningKeyMode(pending);
                         return Poll::Pending;
                     }
                     Poll::Ready(held) => {
-                        let command = latch
+                        let command = pending
                             .command
                             .take()
                             .expect("command should be present until the key mode is pinned");
-                        self.state = latch.storage.propose_latched::<T>(held, command).state;
+                        self.state = pending.storage.propose_pinned::<T>(held, command).state;
                     }
                 },
                 State::Proposed(slot) => {
-                    let Poll::Ready(answer) = slot.poll(cx) else {
+                    let Poll::Ready(result) = slot.poll(cx) else {
                         self.state = State::Proposed(slot);
                         return Poll::Pending;
                     };
-                    let answer = answer.map(|answer| {
-                        T::from_answer(answer).expect("result type should match the command")
+                    let result = result.map(|result| {
+                        T::from_result(result).expect("result type should match the command")
                     });
-                    return Poll::Ready(answer);
+                    return Poll::Ready(result);
                 }
                 State::Finished => panic!("proposal polled after completion"),
             }
@@ -280,8 +286,8 @@ impl<T: FromAnswer> Future for Proposal<T> {
 impl<T> fmt::Debug for Proposal<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = match &self.state {
-            State::Refused(_) => "Rejected",
-            State::Latching(_) => "PinningKeyMode",
+            State::Rejected(_) => "Rejected",
+            State::PinningKeyMode(_) => "PinningKeyMode",
             State::Proposed(_) => "Proposed",
             State::Finished => "Finished",
         };

@@ -1,7 +1,7 @@
 //! The write path, which proposes commands to their region's Raft log.
 //!
 //! A single-voter region uses the same path. Its Raft log serves as the engine's WAL, and one fsync
-//! acknowledges all writes in a group commit (docs/walks/put.md).
+//! acknowledges all writes in a group commit (docs/internals/walkthroughs/write-path.md).
 
 use std::{
     fmt, io,
@@ -18,11 +18,11 @@ use raft_log::RaftLog;
 use raftstore::{
     StoreConfig, StoreMessage,
     shell::{
-        self, Commits, Events, Inbox, LookAtDisk, Parts, StoreHandle, StoreShell, Transport, Views,
-        Waiter,
+        self, Commits, DiskSpaceFn, Events, Inbox, Parts, StoreHandle, StoreShell, Transport,
+        Views, Waiter,
     },
     snapshot::Snapshots,
-    split_check::KeyForm,
+    split_check::KeyEncoding,
     store::{RequestKind, Response, check_read},
 };
 use runtime::{Clock, Rng};
@@ -34,10 +34,10 @@ use types::{
 use super::{
     Driven,
     proposal::{Slot, Ticket, undetermined},
-    storage::Decidable,
+    storage::LeaderSnapshot,
 };
 use crate::{
-    Error, Result, command::Answer, entry, identity, key_mode::KeyModeCell,
+    Error, Result, command::CommandResult, entry, identity, key_mode::KeyModeCell,
     machine::CommandMachine, raw::Routed,
 };
 
@@ -60,7 +60,7 @@ pub struct Replication {
     /// The random number generator for election timeouts.
     pub rng: Rng,
     /// Reports whether the disk has enough free space.
-    pub disk_room: LookAtDisk,
+    pub disk_space: DiskSpaceFn,
 }
 
 impl fmt::Debug for Replication {
@@ -73,7 +73,7 @@ impl fmt::Debug for Replication {
 /// stores and operator steps from the scheduler. Clones refer to the same store, and no method
 /// blocks.
 #[derive(Clone, Debug)]
-pub struct RaftHandle(pub(super) StoreHandle<Answer, Ticket>);
+pub struct RaftHandle(pub(super) StoreHandle<CommandResult, Ticket>);
 
 impl RaftHandle {
     /// Submits an admin request from the scheduler without waiting for the result. The scheduler
@@ -90,19 +90,24 @@ impl RaftHandle {
     /// Transfers all leaders away from this store before it shuts down. The stores in `stopping`
     /// are also shutting down and are not chosen as transferees. [`Events::handed_over`] is called
     /// on completion.
-    pub fn hand_over(&self, stopping: Vec<StoreId>) {
-        self.0.hand_over(stopping);
+    pub fn transfer_leaders(&self, stopping: Vec<StoreId>) {
+        self.0.drain_leaders(stopping);
     }
 
-    /// Delivers the region that was fetched from the scheduler for [`Events::ask_region`].
-    pub fn region_known(&self, region: Region) {
-        self.0.region_known(region);
+    /// Delivers the region that was fetched from the scheduler for [`Events::fetch_region`].
+    pub fn region_fetched(&self, region: Region) {
+        self.0.region_fetched(region);
     }
 
-    /// Delivers the lock scan result for [`Events::resolve`]. The resolved timestamp may advance to
-    /// `ts`, except in regions that overlap the ranges in `held`.
-    pub(super) fn resolve(&self, since: u64, ts: TimeStamp, held: Vec<(KeyRange, TimeStamp)>) {
-        self.0.resolve(since, ts, held);
+    /// Delivers the lock scan result for [`Events::locks_scanned`]. The resolved timestamp may
+    /// advance to `ts`, except in regions that overlap the ranges in `held`.
+    pub(super) fn locks_scanned(
+        &self,
+        since: u64,
+        ts: TimeStamp,
+        held: Vec<(KeyRange, TimeStamp)>,
+    ) {
+        self.0.locks_scanned(since, ts, held);
     }
 
     /// Stops the store if `error` is fatal.
@@ -136,12 +141,12 @@ impl Inbox for RaftHandle {
 pub(super) struct Replicated {
     engine: Arc<dyn Engine>,
     pub(super) handle: RaftHandle,
-    shell: Mutex<Option<StoreShell<Answer, Ticket>>>,
+    shell: Mutex<Option<StoreShell<CommandResult, Ticket>>>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) key_mode: Arc<KeyModeCell>,
     log: RaftLog,
     /// Whether a scheduler also persists the key mode.
-    has_latch: bool,
+    has_pinner: bool,
     /// The number of commands proposed.
     commands: AtomicU64,
 }
@@ -155,10 +160,10 @@ impl fmt::Debug for Replicated {
 /// Returns the key encoding that split keys must respect. Raw keys can be split anywhere, but all
 /// MVCC versions of a key must stay in one region. A new leader may not know the key mode yet, and
 /// then assumes transactional data.
-fn key_form(api: ApiMode, held: Option<KeyMode>) -> KeyForm {
+fn key_form(api: ApiMode, held: Option<KeyMode>) -> KeyEncoding {
     match (api, held) {
-        (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => KeyForm::Raw,
-        (ApiMode::V1 | ApiMode::V2, _) => KeyForm::Encoded,
+        (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => KeyEncoding::Raw,
+        (ApiMode::V1 | ApiMode::V2, _) => KeyEncoding::Encoded,
     }
 }
 
@@ -167,7 +172,7 @@ impl Replicated {
         machine: CommandMachine,
         engine: Arc<dyn Engine>,
         clock: Arc<dyn Clock>,
-        (key_mode, has_latch): (KeyModeCell, bool),
+        (key_mode, has_pinner): (KeyModeCell, bool),
         commits: Arc<dyn Commits>,
         replication: Replication,
     ) -> Result<Replicated> {
@@ -180,7 +185,7 @@ impl Replicated {
             transport,
             events,
             rng,
-            disk_room,
+            disk_space,
         } = replication;
         let api = machine.api;
         let parts = Parts {
@@ -198,12 +203,15 @@ impl Replicated {
         let key_mode = Arc::new(key_mode);
         let mode = Arc::clone(&key_mode);
         let key_form = Arc::new(move || key_form(api, mode.get()));
-        let shell = StoreShell::start(shell::Options { config, tick, key_form, disk_room }, parts)
-            .map_err(|error| Error::Engine(to_engine(&error)))?;
+        let shell = StoreShell::start(
+            shell::Options { config, tick, key_encoding: key_form, disk_space },
+            parts,
+        )
+        .map_err(|error| Error::Engine(to_engine(&error)))?;
         let handle = RaftHandle(shell.handle().clone());
         let shell = Mutex::new(Some(shell));
         let commands = AtomicU64::new(0);
-        Ok(Replicated { engine, handle, shell, clock, key_mode, log, has_latch, commands })
+        Ok(Replicated { engine, handle, shell, clock, key_mode, log, has_pinner, commands })
     }
 
     /// Like [`start`](Replicated::start), but starts no threads. The store's state machines are
@@ -211,13 +219,13 @@ impl Replicated {
     pub(super) fn driven(
         engine: Arc<dyn Engine>,
         clock: Arc<dyn Clock>,
-        (key_mode, has_latch): (KeyModeCell, bool),
+        (key_mode, has_pinner): (KeyModeCell, bool),
         driven: Driven,
     ) -> Replicated {
         let Driven { handle, log, .. } = driven;
         let (handle, shell) = (RaftHandle(handle), Mutex::new(None));
         let (key_mode, commands) = (Arc::new(key_mode), AtomicU64::new(0));
-        Replicated { engine, handle, shell, clock, key_mode, log, has_latch, commands }
+        Replicated { engine, handle, shell, clock, key_mode, log, has_pinner, commands }
     }
 
     /// Proposes a command to the region that it was checked against. If `term` is set, the command
@@ -232,7 +240,7 @@ impl Replicated {
         self.commands.fetch_add(1, Ordering::Relaxed);
         let (first, last) = keys;
         let kind = RequestKind::Write { first, last, command: entry, term, is_urgent: *is_urgent };
-        self.handle.0.ask(region.id, region.epoch, kind, ticket);
+        self.handle.0.request(region.id, region.epoch, kind, ticket);
     }
 
     /// Persists the pinned key mode, unless that was already done. The write is only fsynced if
@@ -244,41 +252,44 @@ impl Replicated {
         let mut batch = WriteBatch::new();
         identity::record_key_mode(&mut batch, mode);
         self.engine.write(batch)?;
-        if !self.has_latch {
+        if !self.has_pinner {
             self.engine.sync()?;
         }
-        self.key_mode.note_recorded();
+        self.key_mode.mark_recorded();
         Ok(())
     }
 
     /// Requests a read index. The returned slot completes when the read may take its snapshot.
-    pub(super) fn ask(&self, region: &Region, replica_read: bool) -> Arc<Slot> {
+    pub(super) fn read_index(&self, region: &Region, replica_read: bool) -> Arc<Slot> {
         let (slot, ticket) = Slot::new();
         self.handle.0.read((region.id, region.epoch), replica_read, ticket);
         slot
     }
 
     /// Requests a read index for a transactional read at `ts`, on the leader or a follower.
-    pub(super) fn ask_at(&self, region: &Region, ts: TimeStamp) -> Arc<Slot> {
+    pub(super) fn read_index_at(&self, region: &Region, ts: TimeStamp) -> Arc<Slot> {
         let (slot, ticket) = Slot::new();
         self.handle.0.read_at((region.id, region.epoch), ts, ticket);
         slot
     }
 
     /// Proposes a region split.
-    pub(super) fn ask_split(&self, region: &Region, kind: RequestKind, ticket: Ticket) {
-        self.handle.0.ask(region.id, region.epoch, kind, ticket);
+    pub(super) fn propose_split(&self, region: &Region, kind: RequestKind, ticket: Ticket) {
+        self.handle.0.request(region.id, region.epoch, kind, ticket);
     }
 
     /// Takes a snapshot of the applied state to evaluate a command against. Returns `None` if this
     /// peer is not the leader, or has not yet applied all entries from earlier terms.
-    pub(super) fn to_decide_on(&self, region: RegionId) -> engine::Result<Option<Decidable>> {
+    pub(super) fn leader_snapshot(
+        &self,
+        region: RegionId,
+    ) -> engine::Result<Option<LeaderSnapshot>> {
         let views = self.handle.views();
-        let moment = views.moment();
+        let moment = views.read_stamp();
         let snapshot = self.engine.snapshot()?;
-        let has_lease = views.check(region, moment, |_, holds| holds).unwrap_or(false);
-        let term = views.leads_in(region, moment);
-        Ok(term.map(|term| Decidable { snapshot, term, has_lease }))
+        let has_lease = views.check(region, moment, |_, lease_valid| lease_valid).unwrap_or(false);
+        let term = views.leader_term(region, moment);
+        Ok(term.map(|term| LeaderSnapshot { snapshot, term, has_lease }))
     }
 
     pub(super) fn engine(&self) -> &dyn Engine {
@@ -296,7 +307,7 @@ impl Replicated {
 
     /// Takes the snapshot for a read that was granted in `term`. Also returns the region as of that
     /// snapshot.
-    pub(super) fn granted(
+    pub(super) fn granted_snapshot(
         &self,
         region: &Region,
         term: u64,
@@ -331,11 +342,11 @@ impl Replicated {
             let removed = families.try_for_each(|cf| engine.delete_range(cf.into(), &range));
             let done = removed.and_then(|()| engine.sync());
             // Part of the range may already be deleted, so the outcome is undetermined.
-            let answer = done.map(|()| Answer::Done).map_err(|error| {
+            let result = done.map(|()| CommandResult::Done).map_err(|error| {
                 handle.on_engine_error(&error);
                 undetermined(error)
             });
-            if let Some(waker) = ticket.answer(answer) {
+            if let Some(waker) = ticket.complete(result) {
                 waker.wake();
             }
         })?;
@@ -372,21 +383,21 @@ impl Replicated {
     }
 }
 
-impl Waiter<Answer> for Ticket {
-    fn answer(self, result: Result<Response<Answer>, RegionError>) -> Option<Waker> {
-        Ticket::answer(
+impl Waiter<CommandResult> for Ticket {
+    fn respond(self, result: Result<Response<CommandResult>, RegionError>) -> Option<Waker> {
+        Ticket::complete(
             self,
             match result {
                 Ok(Response::Written(answer)) => Ok(answer),
-                Ok(Response::Changed(regions)) => Ok(Answer::Changed(regions)),
-                Ok(Response::Begun) => Ok(Answer::Done),
+                Ok(Response::Changed(regions)) => Ok(CommandResult::Changed(regions)),
+                Ok(Response::Accepted) => Ok(CommandResult::Done),
                 Err(error) => Err(error.into()),
             },
         )
     }
 
-    fn may_read(self, term: u64) -> Option<Waker> {
-        Ticket::answer(self, Ok(Answer::Readable { term }))
+    fn allow_read(self, term: u64) -> Option<Waker> {
+        Ticket::complete(self, Ok(CommandResult::Readable { term }))
     }
 }
 
@@ -407,9 +418,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_stay_together_also_where_nobody_knows_yet_that_there_are_any() {
-        assert_eq!(key_form(ApiMode::V1, None), KeyForm::Encoded);
-        assert_eq!(key_form(ApiMode::V1, Some(KeyMode::Txn)), KeyForm::Encoded);
-        assert_eq!(key_form(ApiMode::V1, Some(KeyMode::Raw)), KeyForm::Raw);
+    fn unknown_key_mode_keeps_versions_together() {
+        assert_eq!(key_form(ApiMode::V1, None), KeyEncoding::Encoded);
+        assert_eq!(key_form(ApiMode::V1, Some(KeyMode::Txn)), KeyEncoding::Encoded);
+        assert_eq!(key_form(ApiMode::V1, Some(KeyMode::Raw)), KeyEncoding::Raw);
     }
 }

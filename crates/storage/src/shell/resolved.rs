@@ -18,16 +18,16 @@ use crate::Result;
 pub(super) struct Transactions(pub(super) Arc<Concurrency>);
 
 impl Commits for Transactions {
-    fn are_over(&self, range: &KeyRange, ts: TimeStamp) -> bool {
+    fn check_read_ts(&self, range: &KeyRange, ts: TimeStamp) -> bool {
         self.0.raise_max_ts(ts);
-        self.0.open_at(range, ts).is_empty()
+        self.0.pending_locks(range, ts).is_empty()
     }
 }
 
 impl Storage {
     /// Returns the key mode that this store is limited to. Returns `None` if it holds both kinds of
     /// data, or if the mode is not pinned yet.
-    fn only_kind(&self) -> Option<KeyMode> {
+    fn exclusive_key_mode(&self) -> Option<KeyMode> {
         match self.ident().api {
             ApiMode::V1 => self.key_mode(),
             ApiMode::V1Ttl => Some(KeyMode::Raw),
@@ -37,7 +37,7 @@ impl Storage {
 
     /// Returns whether this store is known to serve transactions.
     pub fn has_transactions(&self) -> bool {
-        self.ident().api == ApiMode::V2 || self.only_kind() == Some(KeyMode::Txn)
+        self.ident().api == ApiMode::V2 || self.exclusive_key_mode() == Some(KeyMode::Txn)
     }
 
     /// Fetches a TSO timestamp for [`resolve`](Storage::resolve). Returns `None` if the scheduler
@@ -48,7 +48,7 @@ impl Storage {
     pub async fn ts_to_resolve(&self) -> Option<TimeStamp> {
         let timestamps = self.inner().executor().timestamps.as_ref()?;
         let ts = timestamps.timestamp().await.ok()?;
-        self.learn_given(ts).await.ok()?;
+        self.observe_tso(ts).await.ok()?;
         Some(ts)
     }
 
@@ -64,23 +64,23 @@ impl Storage {
         let replicated = self.inner().replicated();
         let memory = self.inner().executor().memory();
         memory.raise_max_ts(ts);
-        let under_way = memory.open_at(&KeyRange::all(), ts);
+        let in_flight = memory.pending_locks(&KeyRange::all(), ts);
         let snapshot = replicated.snapshot()?;
         // Check the key mode after taking the snapshot, because the first write may pin it at any
         // time.
-        if self.only_kind() == Some(KeyMode::Raw) {
+        if self.exclusive_key_mode() == Some(KeyMode::Raw) {
             // No transaction can ever commit here, and the lock column family may hold raw values.
-            replicated.handle.resolve(since, ts, Vec::new());
+            replicated.handle.locks_scanned(since, ts, Vec::new());
             return Ok(());
         }
         let views = replicated.handle.views();
         let region =
-            |key: &[u8]| views.at(key).map(|view| (view.region.range.clone(), view.leads()));
+            |key: &[u8]| views.at(key).map(|view| (view.region.range.clone(), view.is_leader()));
         let mut held = self
             .with_txn_records(&*snapshot, |records| resolved::held_back(records, ts, region))
             .map_err(|error| self.txn_error(error))?;
-        held.extend(under_way.iter().map(|(key, until)| (resolved::alone(key), *until)));
-        replicated.handle.resolve(since, ts, held);
+        held.extend(in_flight.iter().map(|(key, until)| (resolved::single_key_range(key), *until)));
+        replicated.handle.locks_scanned(since, ts, held);
         Ok(())
     }
 

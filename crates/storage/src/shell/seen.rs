@@ -19,7 +19,7 @@ impl Storage {
         Ok(Seen {
             // Clients may have sent higher timestamps, but those are not known to come from the
             // TSO.
-            timestamp: on_disk.timestamp.max(executor.ts_limit.given()),
+            timestamp: on_disk.timestamp.max(executor.ts_limit.last_tso()),
             timestamp_bound: executor.seen_before.max(latest),
             key_mode: on_disk.key_mode.or(self.key_mode()),
             ..on_disk

@@ -32,7 +32,7 @@ impl Storage {
     /// Splits `region`, which this store must lead. Resolves to the resulting regions in key order.
     pub fn split(&self, region: &Region, children: Vec<SplitChild>) -> Proposal<Vec<Region>> {
         let (slot, ticket) = Slot::new();
-        self.inner().replicated().ask_split(region, RequestKind::Split { children }, ticket);
+        self.inner().replicated().propose_split(region, RequestKind::Split { children }, ticket);
         Proposal::proposed(slot)
     }
 }

@@ -13,13 +13,13 @@ use types::{ApiMode, Bytes, KeyMode, Region, RegionId, RequestContext, TimeStamp
 
 use super::{
     Driven, Proposal, View,
-    executor::{Decided, Executor, Timestamps},
-    proposal::{FromAnswer, ReadTerm, Slot},
+    executor::{CommandGuards, Executor, TimestampOracle},
+    proposal::{FromCommandResult, ReadTerm, Slot},
     replicated::{RaftHandle, Replicated, Replication},
     resolved::Transactions,
 };
 use crate::{
-    Error, KeyModeLatch, KvPair, Result, Statistics, StoreIdent, Swapped, Sweep,
+    Error, KeyModePinner, KvPair, Result, Statistics, StoreIdent, Swapped, Sweep,
     command::Command,
     expiry::{self, Cursor},
     identity::{self, Identity},
@@ -37,11 +37,11 @@ use crate::{
 pub struct StorageOptions {
     /// Pins the key mode before the first write in API mode v1. If `None`, there is no scheduler
     /// and the store decides on its own.
-    pub latch: Option<Arc<dyn KeyModeLatch>>,
+    pub key_mode_pinner: Option<Arc<dyn KeyModePinner>>,
     /// The TSO. It is used to validate request timestamps, and to sync `max_ts` before the first
     /// async commit in each leader term. `None` is only valid if no other store has ever led a
     /// region.
-    pub timestamps: Option<Arc<dyn Timestamps>>,
+    pub timestamps: Option<Arc<dyn TimestampOracle>>,
 }
 
 impl fmt::Debug for StorageOptions {
@@ -63,14 +63,14 @@ pub(super) struct Inner {
     ident: StoreIdent,
     checks: Checks,
     replicated: Replicated,
-    latch: Option<Arc<dyn KeyModeLatch>>,
+    key_mode_pinner: Option<Arc<dyn KeyModePinner>>,
     executor: Executor,
     /// Where the TTL sweep resumes: a region's start key and a position within that region.
     sweep: Mutex<Option<(Bytes, Option<Cursor>)>>,
 }
 
 /// The leader's applied state, against which a transactional command is evaluated.
-pub(super) struct Decidable {
+pub(super) struct LeaderSnapshot {
     /// A snapshot of the applied state.
     pub(super) snapshot: Arc<dyn Snapshot>,
     /// The leader's term. The command's changes must be proposed in this term.
@@ -94,11 +94,11 @@ impl Storage {
         options: StorageOptions,
     ) -> Result<Storage> {
         let (safe_point, memory) = (SafePoint::default(), Arc::<Concurrency>::default());
-        let (ident, key_mode) = identify(&*engine, &safe_point)?;
+        let (ident, key_mode) = load_identity(&*engine, &safe_point)?;
         let seen_before = seen::before_start(&*engine)?;
         let machine = CommandMachine { api: ident.api, safe_point: safe_point.clone() };
         let commits = Arc::new(Transactions(Arc::clone(&memory)));
-        let key_mode = (key_mode, options.latch.is_some());
+        let key_mode = (key_mode, options.key_mode_pinner.is_some());
         let replicated = Replicated::start(machine, engine, clock, key_mode, commits, replication)?;
         Ok(Storage::new(ident, replicated, options, (memory, seen_before), safe_point))
     }
@@ -116,9 +116,9 @@ impl Storage {
         options: StorageOptions,
     ) -> Result<Storage> {
         let (safe_point, memory) = (driven.safe_point.clone(), Arc::clone(&driven.memory));
-        let (ident, key_mode) = identify(&*engine, &safe_point)?;
+        let (ident, key_mode) = load_identity(&*engine, &safe_point)?;
         let seen_before = seen::before_start(&*engine)?;
-        let key_mode = (key_mode, options.latch.is_some());
+        let key_mode = (key_mode, options.key_mode_pinner.is_some());
         let replicated = Replicated::driven(engine, clock, key_mode, driven);
         Ok(Storage::new(ident, replicated, options, (memory, seen_before), safe_point))
     }
@@ -135,7 +135,7 @@ impl Storage {
             ident,
             checks: Checks { layout: Layout::new(ident.api), regions },
             replicated,
-            latch: options.latch,
+            key_mode_pinner: options.key_mode_pinner,
             executor: Executor::new(memory, options.timestamps, safe_point, seen_before),
             sweep: Mutex::new(None),
         };
@@ -178,8 +178,8 @@ impl Storage {
 
     /// Caches the key mode that the scheduler reported. A store that has not served a write would
     /// not know it otherwise.
-    pub fn learn_key_mode(&self, held: KeyMode) {
-        self.inner.replicated.key_mode.learn(held);
+    pub fn set_key_mode(&self, held: KeyMode) {
+        self.inner.replicated.key_mode.get_or_set(held);
     }
 
     /// Returns the handle for delivering Raft messages and scheduler commands.
@@ -200,7 +200,7 @@ impl Storage {
         }
         // The order matters: capture the lease check time before the snapshot, and read the wall
         // clock and run all checks after it.
-        let moment = replicated.handle.views().moment();
+        let moment = replicated.handle.views().read_stamp();
         let snapshot = replicated.snapshot()?;
         let now_ms = self.inner.now_ms();
         Ok(View::new(self.inner.clone(), snapshot, Access::Leases(moment), now_ms))
@@ -229,13 +229,13 @@ impl Storage {
         }
         let regions = &self.inner.checks.regions;
         let region =
-            if ctx.takes_followers() { regions.find(ctx)?.0 } else { regions.check(ctx)? };
-        let asked = match ts {
-            Some(ts) => replicated.ask_at(&region, ts),
-            None => replicated.ask(&region, ctx.takes_followers()),
+            if ctx.allows_follower_read() { regions.find(ctx)?.0 } else { regions.check(ctx)? };
+        let slot = match ts {
+            Some(ts) => replicated.read_index_at(&region, ts),
+            None => replicated.read_index(&region, ctx.allows_follower_read()),
         };
-        let ReadTerm(term) = Proposal::proposed(asked).await?;
-        let (snapshot, region) = replicated.granted(&region, term)?;
+        let ReadTerm(term) = Proposal::proposed(slot).await?;
+        let (snapshot, region) = replicated.granted_snapshot(&region, term)?;
         let now_ms = self.inner.now_ms();
         Ok(View::new(self.inner.clone(), snapshot, Access::Granted(region), now_ms))
     }
@@ -352,10 +352,10 @@ impl Storage {
                 Ok(slot) => Proposal::proposed(slot),
                 Err(error) => {
                     let reason = format!("cannot destroy range: failed to spawn thread: {error}");
-                    Proposal::refused(Error::InvalidRequest(reason))
+                    Proposal::rejected(Error::InvalidRequest(reason))
                 }
             },
-            Err(error) => Proposal::refused(error),
+            Err(error) => Proposal::rejected(error),
         }
     }
 
@@ -386,8 +386,8 @@ impl Storage {
         let cursor = cursor.filter(|_| from == region.range.start);
         let found = {
             let snapshot = self.view()?.into_snapshot();
-            let left = keys_max - sweep.examined as usize;
-            expiry::find(inner.checks.layout, &*snapshot, &region.range, cursor, left, now_ms)
+            let remaining = keys_max - sweep.examined as usize;
+            expiry::find(inner.checks.layout, &*snapshot, &region.range, cursor, remaining, now_ms)
                 .inspect_err(|error| inner.on_engine_error(error))?
         };
         let ended = found.next.is_none();
@@ -412,22 +412,27 @@ impl Storage {
     }
 
     /// Validates a raw write with `check` and proposes it.
-    fn write<T: FromAnswer>(&self, check: impl FnOnce(&Checks) -> Result<Routed>) -> Proposal<T> {
+    fn write<T: FromCommandResult>(
+        &self,
+        check: impl FnOnce(&Checks) -> Result<Routed>,
+    ) -> Proposal<T> {
         match check(&self.inner.checks) {
-            Ok(command) if self.inner.ident.api == ApiMode::V1 => self.write_latched(command),
+            Ok(command) if self.inner.ident.api == ApiMode::V1 => self.pin_and_write(command),
             Ok(command) => self.inner.propose(command),
-            Err(error) => Proposal::refused(error),
+            Err(error) => Proposal::rejected(error),
         }
     }
 
     /// Proposes a raw write in a v1 cluster, after making sure that the key mode is pinned to raw.
-    fn write_latched<T: FromAnswer>(&self, command: Routed) -> Proposal<T> {
-        match (self.inner.replicated.key_mode.get(), &self.inner.latch) {
-            (Some(held), _) => self.inner.propose_latched(Ok(held), command),
-            (None, None) => self.inner.propose_latched(Ok(KeyMode::Raw), command),
-            (None, Some(latch)) => {
-                Proposal::latching(latch.latch(KeyMode::Raw), self.inner.clone(), command)
-            }
+    fn pin_and_write<T: FromCommandResult>(&self, command: Routed) -> Proposal<T> {
+        match (self.inner.replicated.key_mode.get(), &self.inner.key_mode_pinner) {
+            (Some(held), _) => self.inner.propose_pinned(Ok(held), command),
+            (None, None) => self.inner.propose_pinned(Ok(KeyMode::Raw), command),
+            (None, Some(key_mode_pinner)) => Proposal::pinning_key_mode(
+                key_mode_pinner.pin_key_mode(KeyMode::Raw),
+                self.inner.clone(),
+                command,
+            ),
         }
     }
 }
@@ -446,18 +451,18 @@ impl Inner {
     }
 
     /// Proposes a raw write in a v1 cluster, given the result of pinning the key mode.
-    pub(super) fn propose_latched<T>(
+    pub(super) fn propose_pinned<T>(
         &self,
         held: Result<KeyMode, String>,
         command: Routed,
     ) -> Proposal<T> {
-        match held.map(|held| self.replicated.key_mode.learn(held)) {
+        match held.map(|held| self.replicated.key_mode.get_or_set(held)) {
             Ok(KeyMode::Raw) => match self.replicated.record_key_mode(KeyMode::Raw) {
                 Ok(()) => self.propose(command),
-                Err(error) => Proposal::refused(error.into()),
+                Err(error) => Proposal::rejected(error.into()),
             },
-            Ok(held) => Proposal::refused(Error::KeyModeConflict { held, wanted: KeyMode::Raw }),
-            Err(reason) => Proposal::refused(Error::KeyModeUnavailable { reason }),
+            Ok(held) => Proposal::rejected(Error::KeyModeConflict { held, wanted: KeyMode::Raw }),
+            Err(reason) => Proposal::rejected(Error::KeyModeUnavailable { reason }),
         }
     }
 
@@ -468,43 +473,43 @@ impl Inner {
     }
 
     /// Proposes the changes of a transactional command that was evaluated in `term`.
-    pub(super) fn propose_decided(
+    pub(super) fn propose_evaluated(
         &self,
         command: Routed,
         term: u64,
-        decided: Decided,
+        guards: CommandGuards,
     ) -> Proposal<()> {
-        let (slot, ticket) = Slot::keeping(decided);
+        let (slot, ticket) = Slot::with_guards(guards);
         self.replicated.propose(&command, Some(term), ticket);
         Proposal::proposed(slot)
     }
 
     /// Takes a snapshot of the applied state to evaluate a command against. Returns `None` if this
     /// peer is not the leader, or has not yet applied all entries from earlier terms.
-    pub(super) fn to_decide_on(&self, region: &Region) -> Result<Option<Decidable>> {
+    pub(super) fn leader_snapshot(&self, region: &Region) -> Result<Option<LeaderSnapshot>> {
         match self.replicated.stopped() {
             Some(stopped) => Err(stopped.into()),
-            None => Ok(self.replicated.to_decide_on(region.id)?),
+            None => Ok(self.replicated.leader_snapshot(region.id)?),
         }
     }
 
     /// Returns the term in which this store leads `region`, or `None` if it is not the leader.
-    pub(super) fn leads_in(&self, region: RegionId) -> Option<u64> {
-        self.replicated.handle.views().find(region).and_then(|view| view.leads_in)
+    pub(super) fn leader_term(&self, region: RegionId) -> Option<u64> {
+        self.replicated.handle.views().find(region).and_then(|view| view.leader_term)
     }
 
     /// Pins a v1 cluster's key mode to `wanted`, and fails if the other mode is already pinned.
     /// Does nothing in other API modes.
-    pub(super) async fn latch(&self, wanted: KeyMode) -> Result<()> {
+    pub(super) async fn pin_key_mode(&self, wanted: KeyMode) -> Result<()> {
         if self.ident.api != ApiMode::V1 {
             return Ok(());
         }
         let key_mode = &self.replicated.key_mode;
-        let held = match (key_mode.get(), &self.latch) {
+        let held = match (key_mode.get(), &self.key_mode_pinner) {
             (Some(held), _) => held,
-            (None, None) => key_mode.learn(wanted),
-            (None, Some(latch)) => match latch.latch(wanted).await {
-                Ok(held) => key_mode.learn(held),
+            (None, None) => key_mode.get_or_set(wanted),
+            (None, Some(key_mode_pinner)) => match key_mode_pinner.pin_key_mode(wanted).await {
+                Ok(held) => key_mode.get_or_set(held),
                 Err(reason) => return Err(Error::KeyModeUnavailable { reason }),
             },
         };
@@ -559,7 +564,7 @@ impl fmt::Debug for Inner {
 
 /// Loads the store's identity and recorded key mode, and raises `safe_point` to the persisted GC
 /// safe point.
-fn identify(engine: &dyn Engine, safe_point: &SafePoint) -> Result<(StoreIdent, KeyModeCell)> {
+fn load_identity(engine: &dyn Engine, safe_point: &SafePoint) -> Result<(StoreIdent, KeyModeCell)> {
     let Some(Identity { ident, key_mode, .. }) = identity::load(engine)? else {
         return Err(identity::missing());
     };

@@ -25,7 +25,7 @@ pub(super) struct TsLimit {
     /// The highest request timestamp accepted so far.
     latest: AtomicU64,
     /// The time of the last TSO response, in milliseconds on the monotonic clock.
-    heard_at: AtomicU64,
+    last_tso_ms: AtomicU64,
     /// The persisted upper bound on seen timestamps, which the store would report after a crash. It
     /// is zero if no timestamp was ever persisted.
     covered: AtomicU64,
@@ -33,7 +33,7 @@ pub(super) struct TsLimit {
 
 impl TsLimit {
     /// Creates a limit with the persisted upper bound `covered`.
-    pub(super) fn covered(covered: TimeStamp) -> TsLimit {
+    pub(super) fn new(covered: TimeStamp) -> TsLimit {
         TsLimit { covered: AtomicU64::new(covered.0), ..TsLimit::default() }
     }
 
@@ -44,29 +44,29 @@ impl TsLimit {
 
     /// Returns whether `now` is near or above the persisted upper bound, which happens when a clock
     /// jumps forward. A crash could then lose timestamps above the bound.
-    fn is_unexpected(&self, now: TimeStamp) -> bool {
+    fn needs_persisting(&self, now: TimeStamp) -> bool {
         let covered = self.covered.load(Ordering::Relaxed);
         covered != 0 && covered < now.0.saturating_add(AHEAD / 2)
     }
 
     /// Records that the TSO has allocated `now`, and raises the limit slightly above it to admit
     /// upcoming timestamps. Returns the new limit.
-    fn learn(&self, now: TimeStamp, clock: &dyn Clock) -> TimeStamp {
-        self.heard_at.store(millis(clock.monotonic()), Ordering::Relaxed);
+    fn observe(&self, now: TimeStamp, clock: &dyn Clock) -> TimeStamp {
+        self.last_tso_ms.store(millis(clock.monotonic()), Ordering::Relaxed);
         let limit = ahead_of(now);
         TimeStamp(self.limit.fetch_max(limit.0, Ordering::Relaxed)).max(limit)
     }
 
-    fn takes(&self, ts: TimeStamp) -> bool {
-        let takes = ts.0 <= self.limit.load(Ordering::Relaxed);
-        if takes {
-            self.note(ts);
+    fn accepts(&self, ts: TimeStamp) -> bool {
+        let accepts = ts.0 <= self.limit.load(Ordering::Relaxed);
+        if accepts {
+            self.record_accepted(ts);
         }
-        takes || ts == TimeStamp::MAX
+        accepts || ts == TimeStamp::MAX
     }
 
     /// Returns the highest timestamp received from the TSO, or zero if there is none.
-    pub(super) fn given(&self) -> TimeStamp {
+    pub(super) fn last_tso(&self) -> TimeStamp {
         TimeStamp(self.limit.load(Ordering::Relaxed).saturating_sub(AHEAD))
     }
 
@@ -79,20 +79,20 @@ impl TsLimit {
 
     /// Returns the last TSO timestamp plus the time elapsed since then, or zero if there is none.
     fn extrapolated(&self, clock: &dyn Clock) -> TimeStamp {
-        let heard_at = self.heard_at.load(Ordering::Relaxed);
-        let passed = millis(clock.monotonic()).saturating_sub(heard_at);
-        match self.given() {
+        let last_tso_ms = self.last_tso_ms.load(Ordering::Relaxed);
+        let passed = millis(clock.monotonic()).saturating_sub(last_tso_ms);
+        match self.last_tso() {
             TimeStamp::ZERO => TimeStamp::ZERO,
-            given => TimeStamp::compose(given.physical_ms() + passed, 0),
+            last_tso => TimeStamp::compose(last_tso.physical_ms() + passed, 0),
         }
     }
 
     /// Returns the highest timestamp that was accepted from a request or received from the TSO.
     pub(super) fn latest(&self) -> TimeStamp {
-        self.given().max(TimeStamp(self.latest.load(Ordering::Relaxed)))
+        self.last_tso().max(TimeStamp(self.latest.load(Ordering::Relaxed)))
     }
 
-    fn note(&self, ts: TimeStamp) {
+    fn record_accepted(&self, ts: TimeStamp) {
         // Load first to avoid an atomic write in the common case of an older timestamp.
         if self.latest.load(Ordering::Relaxed) < ts.0 {
             self.latest.fetch_max(ts.0, Ordering::Relaxed);
@@ -107,19 +107,19 @@ impl Storage {
     /// # Errors
     ///
     /// Returns an error if the engine fails.
-    pub(super) async fn learn_given(&self, now: TimeStamp) -> Result<TimeStamp> {
+    pub(super) async fn observe_tso(&self, now: TimeStamp) -> Result<TimeStamp> {
         let executor = self.inner().executor();
         let limit = &executor.ts_limit;
-        if limit.is_unexpected(now) {
+        if limit.needs_persisting(now) {
             // Only the first caller persists the timestamp. Concurrent callers wait for it and
             // check again.
-            let _turn = executor.turn_to_record().await;
-            if limit.is_unexpected(now) {
-                runtime::aside::turn().await;
+            let _permit = executor.acquire_record_permit().await;
+            if limit.needs_persisting(now) {
+                runtime::offload::enter_heavy().await;
                 self.record_seen(now)?;
             }
         }
-        Ok(limit.learn(now, &*self.inner().replicated().clock))
+        Ok(limit.observe(now, &*self.inner().replicated().clock))
     }
 
     /// Estimates the current time for a request with the timestamp `fetched`. A client reuses that
@@ -142,18 +142,18 @@ impl Storage {
     ///
     /// Returns the inner error `InTheFuture` if `ts` is ahead of the TSO. Returns the outer error
     /// `ServerIsBusy` if the scheduler is unavailable and `ts` is ahead of the local estimate.
-    pub(super) async fn check_given_out(&self, ts: TimeStamp) -> Result<Result<(), KeyError>> {
+    pub(super) async fn check_allocated(&self, ts: TimeStamp) -> Result<Result<(), KeyError>> {
         let executor = self.inner().executor();
         let Some(timestamps) =
-            executor.timestamps.as_ref().filter(|_| !executor.ts_limit.takes(ts))
+            executor.timestamps.as_ref().filter(|_| !executor.ts_limit.accepts(ts))
         else {
             return Ok(Ok(()));
         };
         let clock = &*self.inner().replicated().clock;
         match timestamps.timestamp().await {
             Ok(now) => {
-                let limit = self.learn_given(now).await?;
-                let is_near = executor.ts_limit.takes(ts);
+                let limit = self.observe_tso(now).await?;
+                let is_near = executor.ts_limit.accepts(ts);
                 Ok(if is_near { Ok(()) } else { Err(KeyError::InTheFuture { ts, limit }) })
             }
             Err(reason) => {
@@ -185,13 +185,16 @@ mod tests {
     use crate::seen;
 
     #[test]
-    fn timestamps_that_jump_are_written_down_at_once() {
+    fn timestamp_jump_is_persisted_immediately() {
         let at = |second: u64| TimeStamp::compose(1_000 * second, 0);
-        assert!(!TsLimit::default().is_unexpected(at(9_000)), "must not write the first record, which older binaries cannot read");
-        let limit = TsLimit::covered(seen::bound_after_crash(at(1_000)));
-        assert!(!limit.is_unexpected(at(1_000 + seen::RECORD_INTERVAL.as_secs())));
-        assert!(limit.is_unexpected(at(2_200)));
+        assert!(
+            !TsLimit::default().needs_persisting(at(9_000)),
+            "must not write the first record, which older binaries cannot read"
+        );
+        let limit = TsLimit::new(seen::bound_after_crash(at(1_000)));
+        assert!(!limit.needs_persisting(at(1_000 + seen::RECORD_INTERVAL.as_secs())));
+        assert!(limit.needs_persisting(at(2_200)));
         limit.cover(seen::bound_after_crash(at(2_200)));
-        assert!(!limit.is_unexpected(at(2_201)));
+        assert!(!limit.needs_persisting(at(2_201)));
     }
 }

@@ -13,7 +13,7 @@ use crate::{Error, Result, regions};
 
 /// The keys that a transactional read accesses.
 #[derive(Clone, Copy, Debug)]
-pub enum Wanted<'a> {
+pub enum ReadTarget<'a> {
     /// A list of user keys.
     Keys(&'a [Bytes]),
     /// A range of user keys, clipped to the region.
@@ -24,19 +24,19 @@ pub enum Wanted<'a> {
 
 /// The maximum number of in-memory locks that a read waits for. It returns any further lock to the
 /// client.
-const LOCKS_WAITED_FOR: u32 = 8;
+const MEMORY_LOCK_WAITS_MAX: u32 = 8;
 
 /// An engine snapshot and the region that it was checked against.
-type Seen = (Arc<dyn Snapshot>, Arc<Region>);
+type RegionSnapshot = (Arc<dyn Snapshot>, Arc<Region>);
 
 /// A region snapshot for a transactional read. It can be moved to another thread and read more than
 /// once.
 #[derive(Clone, Debug)]
 pub struct TxnView {
     storage: Storage,
-    seen: Seen,
+    region_snapshot: RegionSnapshot,
     /// Whether this is a stale read, at a timestamp where no further commits can happen.
-    is_past: bool,
+    is_stale_read: bool,
     is_leased: bool,
 }
 
@@ -50,9 +50,9 @@ impl TxnView {
     /// Returns a view of the same snapshot whose reads are charged to `meter`.
     #[must_use]
     pub fn metered(&self, meter: &Arc<Meter>) -> TxnView {
-        let (snapshot, region) = &self.seen;
-        let seen = (meter.over(Arc::clone(snapshot)), Arc::clone(region));
-        TxnView { seen, ..self.clone() }
+        let (snapshot, region) = &self.region_snapshot;
+        let region_snapshot = (meter.wrap(Arc::clone(snapshot)), Arc::clone(region));
+        TxnView { region_snapshot, ..self.clone() }
     }
 
     /// Calls `read` on the snapshot. `at` must be the read that the view was taken for, and is
@@ -66,8 +66,8 @@ impl TxnView {
         at: &Read<'_>,
         read: impl FnOnce(&Read<'_>, &dyn Snapshot, &Region) -> Result<T, txn::Error>,
     ) -> Result<Result<T, KeyError>> {
-        let at = if self.is_past { at.of_the_past() } else { *at };
-        let (snapshot, region) = &self.seen;
+        let at = if self.is_stale_read { at.into_stale_read() } else { *at };
+        let (snapshot, region) = &self.region_snapshot;
         match self.storage.with_txn_records(&**snapshot, |records| read(&at, records, region)) {
             Ok(found) => Ok(Ok(found)),
             Err(txn::Error::Key(error)) => Ok(Err(error)),
@@ -88,11 +88,11 @@ impl Storage {
     pub async fn txn_read<T>(
         &self,
         ctx: &RequestContext,
-        wanted: Wanted<'_>,
+        target: ReadTarget<'_>,
         at: &Read<'_>,
         read: impl FnOnce(&Read<'_>, &dyn Snapshot, &Region) -> Result<T, txn::Error>,
     ) -> Result<Result<T, KeyError>> {
-        match self.txn_view(ctx, wanted, at).await? {
+        match self.txn_view(ctx, target, at).await? {
             Ok(view) => view.read(at, read),
             Err(error) => Ok(Err(error)),
         }
@@ -106,35 +106,38 @@ impl Storage {
     pub async fn txn_view(
         &self,
         ctx: &RequestContext,
-        wanted: Wanted<'_>,
+        target: ReadTarget<'_>,
         at: &Read<'_>,
     ) -> Result<Result<TxnView, KeyError>> {
         let inner = self.inner();
         let (region, leader) = inner.checks().regions.find(ctx)?;
-        match wanted {
-            Wanted::Keys(keys) => {
+        match target {
+            ReadTarget::Keys(keys) => {
                 inner.check_txn_read(ctx, keys)?;
                 for key in keys {
                     regions::check_key(&region, &key::encode(key))?;
                 }
             }
-            Wanted::Range(_) | Wanted::Ranges(_) => inner.check_txn_read(ctx, &[])?,
+            ReadTarget::Range(_) | ReadTarget::Ranges(_) => inner.check_txn_read(ctx, &[])?,
         }
-        let past = if ctx.stale_read { Some(self.past(ctx, at.version).await?) } else { None };
-        let is_past = matches!(past, Some(Ok(_)));
-        let seen = match (past, leader) {
-            (Some(Ok(seen)), _) => Ok((seen, false)),
+        let stale =
+            if ctx.stale_read { Some(self.stale_snapshot(ctx, at.version).await?) } else { None };
+        let is_stale_read = matches!(stale, Some(Ok(_)));
+        let region_snapshot = match (stale, leader) {
+            (Some(Ok(region_snapshot)), _) => Ok((region_snapshot, false)),
             // The leader can serve a stale read as a current read.
-            (_, Ok(())) => self.present(&ctx.for_leader(), wanted, at).await?,
+            (_, Ok(())) => self.current_snapshot(&ctx.for_leader(), target, at).await?,
             (Some(Err(safe_ts)), Err(_)) => {
                 let (region, peer) = (ctx.region_id, ctx.peer_id);
                 return Err(RegionError::DataIsNotReady { region, peer, safe_ts }.into());
             }
-            (None, Err(_)) if ctx.replica_read => self.present(ctx, wanted, at).await?,
+            (None, Err(_)) if ctx.replica_read => self.current_snapshot(ctx, target, at).await?,
             (None, Err(error)) => return Err(error.into()),
         };
-        match seen {
-            Ok((seen, is_leased)) => Ok(self.whole(seen, is_past, is_leased, at.version)),
+        match region_snapshot {
+            Ok((region_snapshot, is_leased)) => {
+                Ok(self.checked_view(region_snapshot, is_stale_read, is_leased, at.version))
+            }
             Err(error) => Ok(Err(error)),
         }
     }
@@ -152,38 +155,38 @@ impl Storage {
         ctx: &RequestContext,
         version: TimeStamp,
     ) -> Result<Result<TxnView, KeyError>> {
-        let seen = self.view()?.region(&ctx.for_leader())?;
-        Ok(self.whole(seen, false, true, version))
+        let region_snapshot = self.view()?.region(&ctx.for_leader())?;
+        Ok(self.checked_view(region_snapshot, false, true, version))
     }
 
     /// Wraps a snapshot in a view, after checking `version` against the GC safe point.
-    fn whole(
+    fn checked_view(
         &self,
-        seen: Seen,
-        is_past: bool,
+        region_snapshot: RegionSnapshot,
+        is_stale_read: bool,
         is_leased: bool,
         version: TimeStamp,
     ) -> Result<TxnView, KeyError> {
         self.inner().executor().check_read(version)?;
-        Ok(TxnView { storage: self.clone(), seen, is_past, is_leased })
+        Ok(TxnView { storage: self.clone(), region_snapshot, is_stale_read, is_leased })
     }
 
     /// Takes the snapshot for a current read. It contains all commits at or below the timestamp of
     /// `at`, and the locks of transactions that may still commit there. A follower
     /// (`ctx.replica_read`) first requests a read index. Also returns whether the snapshot was
     /// covered by a lease.
-    async fn present(
+    async fn current_snapshot(
         &self,
         ctx: &RequestContext,
-        wanted: Wanted<'_>,
+        target: ReadTarget<'_>,
         at: &Read<'_>,
-    ) -> Result<Result<(Seen, bool), KeyError>> {
-        if let Err(error) = self.check_given_out(at.version).await? {
+    ) -> Result<Result<(RegionSnapshot, bool), KeyError>> {
+        if let Err(error) = self.check_allocated(at.version).await? {
             return Ok(Err(error));
         }
         self.inner().executor().memory().raise_max_ts(at.version);
-        let _free = match self.pass_locks_under_way(wanted, at).await {
-            Ok(free) => free,
+        let _latch = match self.wait_for_memory_locks(target, at).await {
+            Ok(latch) => latch,
             Err(error) => return Ok(Err(error)),
         };
         pause!("after a read has looked for locks under way");
@@ -194,30 +197,32 @@ impl Storage {
             return Ok(Ok((self.view_of_replica(ctx, ts).await?.region(ctx)?, false)));
         }
         match self.view()?.region(ctx) {
-            Err(Error::LeaseLapsed) => Ok(Ok((self.view_by_index(ctx).await?.region(ctx)?, false))),
-            seen => Ok(Ok((seen?, true))),
+            Err(Error::LeaseExpired) => {
+                Ok(Ok((self.view_by_index(ctx).await?.region(ctx)?, false)))
+            }
+            region_snapshot => Ok(Ok((region_snapshot?, true))),
         }
     }
 
     /// Waits for conflicting in-memory locks, whose commands are still being replicated. Such a
     /// command completes sooner than the client could resolve its lock. Returns the latch of the
     /// last key waited for, which blocks new commands on that key while it is held.
-    async fn pass_locks_under_way(
+    async fn wait_for_memory_locks(
         &self,
-        wanted: Wanted<'_>,
+        target: ReadTarget<'_>,
         at: &Read<'_>,
     ) -> Result<Option<Latched>, KeyError> {
         let executor = self.inner().executor();
         let memory = executor.memory();
         let mut latched = None;
         for waits in 0.. {
-            let locked = match wanted {
-                Wanted::Keys(keys) => keys.iter().try_for_each(|key| memory.check_key(key, at)),
-                Wanted::Range(range) => memory.check_range(range, at),
-                Wanted::Ranges(ranges) => memory.check_ranges(ranges, at),
+            let locked = match target {
+                ReadTarget::Keys(keys) => keys.iter().try_for_each(|key| memory.check_key(key, at)),
+                ReadTarget::Range(range) => memory.check_range(range, at),
+                ReadTarget::Ranges(ranges) => memory.check_ranges(ranges, at),
             };
             match locked {
-                Err(KeyError::Locked(lock)) if waits < LOCKS_WAITED_FOR => {
+                Err(KeyError::Locked(lock)) if waits < MEMORY_LOCK_WAITS_MAX => {
                     // Hold only one latch at a time, to avoid a deadlock with a command that
                     // acquires them in another order.
                     drop(latched.take());
@@ -232,11 +237,11 @@ impl Storage {
 
     /// Takes the snapshot for a stale read at `version`. If this peer cannot serve it, the inner
     /// error is the peer's resolved timestamp, or zero if that is unknown.
-    async fn past(
+    async fn stale_snapshot(
         &self,
         ctx: &RequestContext,
         version: TimeStamp,
-    ) -> Result<Result<Seen, TimeStamp>> {
+    ) -> Result<Result<RegionSnapshot, TimeStamp>> {
         let replicated = self.inner().replicated();
         if let Some(stopped) = replicated.stopped() {
             return Err(stopped.into());

@@ -14,35 +14,35 @@ use crate::{Error, Result, covered::Covered};
 
 /// Per-step limits: the keys to collect, the records to scan, and the approximate number of changes
 /// per proposal.
-const KEYS_AT_ONCE: usize = 256;
-const LOOKED_AT_ONCE: usize = 4096;
-const CHANGES_AT_ONCE: usize = 2048;
+const KEYS_PER_STEP: usize = 256;
+const RECORDS_PER_STEP: usize = 4096;
+const CHANGES_PER_PROPOSAL: usize = 2048;
 
 /// One GC pass over a store's regions at a given safe point.
 #[derive(Clone, Debug)]
-pub struct VersionCollection {
+pub struct GcPass {
     safe_point: TimeStamp,
     /// The user key ranges that remain to be scanned, each with the API version to use for it.
-    left: Vec<(ApiVersion, KeyRange)>,
+    remaining: Vec<(ApiVersion, KeyRange)>,
     /// The ranges that this pass has already collected.
     covered: Covered,
 }
 
-impl VersionCollection {
+impl GcPass {
     /// Creates a pass that starts at the first key of `storage`.
-    pub fn new(storage: &Storage, safe_point: TimeStamp) -> VersionCollection {
-        VersionCollection { safe_point, left: places(storage), covered: Covered::default() }
+    pub fn new(storage: &Storage, safe_point: TimeStamp) -> GcPass {
+        GcPass { safe_point, remaining: txn_key_ranges(storage), covered: Covered::default() }
     }
 
     /// Queues the regions that this store became the leader of after the pass had skipped them.
     /// Their previous leader may not have collected them.
-    pub fn look_again(&mut self, storage: &Storage) {
-        let places = places(storage);
+    pub fn queue_new_leaders(&mut self, storage: &Storage) {
+        let ranges = txn_key_ranges(storage);
         for region in storage.inner().checks().regions.led() {
-            let own = user_range(&region);
-            for (api_version, place) in &places {
-                if let Some(gap) = self.covered.first_gap(&place.intersect(&own)) {
-                    self.left.push((*api_version, gap));
+            let region_range = user_range(&region);
+            for (api_version, txn_range) in &ranges {
+                if let Some(gap) = self.covered.first_gap(&txn_range.intersect(&region_range)) {
+                    self.remaining.push((*api_version, gap));
                 }
             }
         }
@@ -55,7 +55,7 @@ impl VersionCollection {
 
     /// Returns whether the pass has no ranges left to scan.
     pub fn is_finished(&self) -> bool {
-        self.left.is_empty()
+        self.remaining.is_empty()
     }
 
     /// Runs one bounded step of the pass. Scans on the calling thread and waits for one command at
@@ -66,9 +66,9 @@ impl VersionCollection {
     /// Returns an error if the engine fails or the safe point is in the future. A region that has
     /// moved or changed is not an error, and is left to its current leader.
     pub async fn step(&mut self, storage: &Storage) -> Result<usize> {
-        let Some((api_version, range)) = self.left.last_mut() else { return Ok(0) };
+        let Some((api_version, range)) = self.remaining.last_mut() else { return Ok(0) };
         let Some(region) = first_led(storage, range) else {
-            self.left.pop();
+            self.remaining.pop();
             return Ok(0);
         };
         let ctx = context(storage, &region, *api_version);
@@ -85,7 +85,7 @@ impl VersionCollection {
             Err(error) => return Err(error),
         };
         match next {
-            end if end.is_empty() || end == range.end => drop(self.left.pop()),
+            end if end.is_empty() || end == range.end => drop(self.remaining.pop()),
             next => range.start = next,
         }
         Ok(removed)
@@ -94,7 +94,7 @@ impl VersionCollection {
 
 /// Returns the user key ranges that can hold transactional data. They are in descending order, to
 /// be popped from the end.
-fn places(storage: &Storage) -> Vec<(ApiVersion, KeyRange)> {
+fn txn_key_ranges(storage: &Storage) -> Vec<(ApiVersion, KeyRange)> {
     match (storage.ident().api, storage.key_mode()) {
         (ApiMode::V1, Some(KeyMode::Txn)) => vec![(ApiVersion::V1, KeyRange::all())],
         // Raw keys have no versions.
@@ -115,10 +115,10 @@ async fn collect_page(
     part: &KeyRange,
     safe_point: TimeStamp,
 ) -> Result<(usize, Option<Bytes>)> {
-    let looked = storage.txn_look(ctx, |snapshot, _| {
-        find_garbage(snapshot, part, safe_point, KEYS_AT_ONCE, LOOKED_AT_ONCE)
+    let scanned = storage.txn_inspect(ctx, |snapshot, _| {
+        find_garbage(snapshot, part, safe_point, KEYS_PER_STEP, RECORDS_PER_STEP)
     });
-    let (keys, next) = looked.await?;
+    let (keys, next) = scanned.await?;
     let removed = keys.len();
     collect(storage, ctx, keys, safe_point).await?;
     Ok((removed, next))
@@ -132,10 +132,10 @@ async fn collect(
     safe_point: TimeStamp,
 ) -> Result<()> {
     while !keys.is_empty() {
-        let command = Gc { keys, safe_point, limit: CHANGES_AT_ONCE };
+        let command = Gc { keys, safe_point, limit: CHANGES_PER_PROPOSAL };
         keys = match storage.txn_write(ctx, command).await? {
             Ok(rest) => rest,
-            Err(refused) => return Err(Error::InvalidRequest(refused.to_string())),
+            Err(error) => return Err(Error::InvalidRequest(error.to_string())),
         };
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use engine::{Family, Meter, Snapshot};
+use engine::{ColumnFamily, Meter, Snapshot};
 use types::{Bytes, Cf, KeyRange, Region, RequestContext};
 
 use super::storage::Inner;
@@ -12,7 +12,7 @@ use crate::{
 
 /// The maximum number of keys that one command of a range deletion removes. The store does little
 /// else while it applies such a command.
-const DELETED_AT_ONCE: usize = 1024;
+const DELETE_CHUNK_KEYS: usize = 1024;
 
 /// The maximum number of keys to prefetch. More rows would evict each other from the CPU cache, and
 /// TiKV clients do not send larger batches.
@@ -45,7 +45,7 @@ impl View {
     /// Returns a view of the same snapshot whose reads are charged to `meter`.
     #[must_use]
     pub fn metered(&self, meter: &Arc<Meter>) -> View {
-        View { snapshot: meter.over(Arc::clone(&self.snapshot)), ..self.clone() }
+        View { snapshot: meter.wrap(Arc::clone(&self.snapshot)), ..self.clone() }
     }
 
     /// Checks that the request may read from this view, and returns the snapshot and the request's
@@ -71,7 +71,7 @@ impl View {
         let mut stored = Vec::with_capacity(PREFETCHED_MAX);
         stored.extend(keys.take(PREFETCHED_MAX).filter_map(|key| layout.stored(key).ok()));
         if 1 < stored.len() {
-            self.snapshot.prefetch(Family::Default, &stored);
+            self.snapshot.prefetch(ColumnFamily::Default, &stored);
         }
     }
 
@@ -122,7 +122,7 @@ impl View {
     /// # Errors
     ///
     /// Returns the same errors as [`raw_scan`](View::raw_scan).
-    pub fn raw_cut(
+    pub fn raw_delete_chunk_end(
         &self,
         ctx: &RequestContext,
         cf: &str,
@@ -133,12 +133,12 @@ impl View {
             cf: cf.to_owned(),
             start: start.clone(),
             end: end.clone(),
-            limit: DELETED_AT_ONCE + 1,
+            limit: DELETE_CHUNK_KEYS + 1,
             key_only: true,
             reverse: false,
         };
         let keys = self.raw_scan(ctx, &scan)?;
-        Ok(keys.into_iter().nth(DELETED_AT_ONCE).map(|pair| pair.key))
+        Ok(keys.into_iter().nth(DELETE_CHUNK_KEYS).map(|pair| pair.key))
     }
 
     /// Returns about `bytes` worth of pairs from the start of a range, along with their expiry

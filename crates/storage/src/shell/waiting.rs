@@ -17,11 +17,11 @@ use std::{
 
 use txn::{
     KeyError, LockInfo,
-    commands::{PessimisticLock, PessimisticLockAnswer, WaitTimeout},
+    commands::{PessimisticLock, PessimisticLockResponse, WaitTimeout},
 };
 use types::{Bytes, RequestContext, TimeStamp};
 
-use super::{Storage, executor::Locking};
+use super::{Storage, executor::LockAttempt};
 use crate::Result;
 
 /// The default and maximum lock wait timeout (TiKV: `pessimistic-txn.wait-for-lock-timeout`).
@@ -36,31 +36,35 @@ const WAKE_NEXT_AFTER: Duration = Duration::from_millis(20);
 const EXPIRY_PAUSE: Duration = Duration::from_millis(5);
 
 /// A boxed future returned by [`LockWaitEnv`].
-pub type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub type WaitFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The timers and deadlock detection that lock waits need from the server.
-pub trait Waiting: Send + Sync {
+pub trait LockWaitEnv: Send + Sync {
     /// Completes after `duration`.
-    fn sleep(&self, duration: Duration) -> Pending<'_, ()>;
+    fn sleep(&self, duration: Duration) -> WaitFuture<'_, ()>;
 
     /// Runs `then` after a delay, even if the caller has been cancelled by then.
-    fn later(&self, after: Duration, then: Box<dyn FnOnce() + Send>);
+    fn run_after(&self, after: Duration, then: Box<dyn FnOnce() + Send>);
 
     /// Completes with a deadlock error if transaction `start_ts` would form a wait-for cycle by
     /// waiting for `locked`. Never completes otherwise.
-    fn deadlock<'a>(&'a self, start_ts: TimeStamp, locked: &'a LockInfo) -> Pending<'a, KeyError>;
+    fn deadlock<'a>(
+        &'a self,
+        start_ts: TimeStamp,
+        locked: &'a LockInfo,
+    ) -> WaitFuture<'a, KeyError>;
 
     /// Completes when the TTL of the transaction that holds `locked` expires. `now` is the current
     /// time. Only the primary lock has the up-to-date TTL. An implementation that cannot query the
     /// primary should keep the default, which never completes.
-    fn expiry<'a>(&'a self, _locked: &'a LockInfo, _now: TimeStamp) -> Pending<'a, ()> {
+    fn expiry<'a>(&'a self, _locked: &'a LockInfo, _now: TimeStamp) -> WaitFuture<'a, ()> {
         Box::pin(std::future::pending())
     }
 }
 
 /// The reason why a lock wait ended.
-enum End {
-    Turn,
+enum WaitOutcome {
+    Woken,
     Deadlock(KeyError),
     Expired,
     TimedOut,
@@ -77,69 +81,69 @@ impl Storage {
         &self,
         context: &RequestContext,
         command: PessimisticLock,
-        waiting: &dyn Waiting,
-    ) -> Result<Result<PessimisticLockAnswer, KeyError>> {
-        let patience = match command.wait_timeout {
+        env: &dyn LockWaitEnv,
+    ) -> Result<Result<PessimisticLockResponse, KeyError>> {
+        let timeout = match command.wait_timeout {
             WaitTimeout::NoWait => return self.txn_write(context, command).await,
             WaitTimeout::Default => WAIT_MAX,
             WaitTimeout::Millis(millis) => Duration::from_millis(millis).min(WAIT_MAX),
         };
-        let mut patience = waiting.sleep(patience);
+        let mut timeout = env.sleep(timeout);
         // The key that this request was last woken for.
-        let mut had: Option<Bytes> = None;
+        let mut woken_key: Option<Bytes> = None;
         loop {
             let mut wait = match self.try_lock(context, &command).await {
-                Ok(Locking::Waits(wait)) => wait,
-                Ok(Locking::Done(Ok(answer))) => return Ok(Ok(answer)),
-                Ok(Locking::Done(Err(error))) => {
-                    self.pass_on(had, waiting);
+                Ok(LockAttempt::Waits(wait)) => wait,
+                Ok(LockAttempt::Done(Ok(answer))) => return Ok(Ok(answer)),
+                Ok(LockAttempt::Done(Err(error))) => {
+                    self.wake_next_after_delay(woken_key, env);
                     return Ok(Err(error));
                 }
                 Err(error) => {
-                    self.pass_on(had, waiting);
+                    self.wake_next_after_delay(woken_key, env);
                     return Err(error);
                 }
             };
             let mut locked = wait.locked.clone();
             let since = self.inner().replicated().clock.monotonic();
-            let end = {
-                let mut turn = pin!(wait.turn());
+            let outcome = {
+                let mut woken = pin!(wait.notified());
                 // A transaction that holds no other locks cannot be part of a deadlock.
                 let mut deadlock =
-                    (!command.is_first_lock).then(|| waiting.deadlock(command.start_ts, &locked));
-                let mut expiry = waiting.expiry(&locked, self.client_time(command.for_update_ts));
+                    (!command.is_first_lock).then(|| env.deadlock(command.start_ts, &locked));
+                let mut expiry = env.expiry(&locked, self.client_time(command.for_update_ts));
                 poll_fn(|cx| {
-                    if turn.as_mut().poll(cx).is_ready() {
-                        return Poll::Ready(End::Turn);
+                    if woken.as_mut().poll(cx).is_ready() {
+                        return Poll::Ready(WaitOutcome::Woken);
                     }
                     if let Some(deadlock) = &mut deadlock
                         && let Poll::Ready(error) = deadlock.as_mut().poll(cx)
                     {
-                        return Poll::Ready(End::Deadlock(error));
+                        return Poll::Ready(WaitOutcome::Deadlock(error));
                     }
                     if expiry.as_mut().poll(cx).is_ready() {
-                        return Poll::Ready(End::Expired);
+                        return Poll::Ready(WaitOutcome::Expired);
                     }
-                    patience.as_mut().poll(cx).map(|()| End::TimedOut)
+                    timeout.as_mut().poll(cx).map(|()| WaitOutcome::TimedOut)
                 })
                 .await
             };
-            match end {
-                End::Turn => had = Some(locked.key.clone()),
-                End::Deadlock(error) => return Ok(Err(error)),
-                End::Expired => {
+            match outcome {
+                WaitOutcome::Woken => woken_key = Some(locked.key.clone()),
+                WaitOutcome::Deadlock(error) => return Ok(Err(error)),
+                WaitOutcome::Expired => {
                     // Leave the queue before pausing, so that this request does not consume the
                     // next waiter's wakeup.
                     drop(wait);
                     let end_ms = locked.start_ts.physical_ms().saturating_add(locked.ttl);
                     if command.for_update_ts.physical_ms() <= end_ms {
-                        waiting.sleep(EXPIRY_PAUSE).await;
+                        env.sleep(EXPIRY_PAUSE).await;
                     }
                     // Leave `unchanged_ms` at zero. If it showed a short wait, client-go would not
                     // try to resolve the lock.
                     return Ok(Err(KeyError::Locked(locked)));
                 }
-                End::TimedOut => {
+                WaitOutcome::TimedOut => {
                     // Clients only check a transaction's status if its lock has been unchanged for
                     // some time.
                     let waited = self.inner().replicated().clock.monotonic().saturating_sub(since);
@@ -152,9 +156,9 @@ impl Storage {
 
     /// Wakes the next waiter for `key` after a short delay. Called when a woken request did not
     /// take the lock.
-    fn pass_on(&self, key: Option<Bytes>, waiting: &dyn Waiting) {
+    fn wake_next_after_delay(&self, key: Option<Bytes>, env: &dyn LockWaitEnv) {
         let Some(key) = key else { return };
         let storage = self.clone();
-        waiting.later(WAKE_NEXT_AFTER, Box::new(move || storage.wake_next(&key)));
+        env.run_after(WAKE_NEXT_AFTER, Box::new(move || storage.wake_next(&key)));
     }
 }

@@ -81,8 +81,8 @@ fn round(seed: u64) -> usize {
 
     // The expected state after each command.
     let mut states = vec![State::new()];
-    let (mut acknowledged, mut is_cut) = (0, false);
-    while !is_cut {
+    let (mut acknowledged, mut has_lost_power) = (0, false);
+    while !has_lost_power {
         let writes: Vec<Write> = (0..rng.range(1..8))
             .map(|_| {
                 let mut state = states[states.len() - 1].clone();
@@ -92,7 +92,7 @@ fn round(seed: u64) -> usize {
             })
             .collect();
         for write in writes {
-            if write.wait() { acknowledged += 1 } else { is_cut = true }
+            if write.wait() { acknowledged += 1 } else { has_lost_power = true }
         }
     }
 
@@ -113,13 +113,13 @@ fn restarted(store: &Store, engine: MemoryEngine, disk: SimFs) -> Store {
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_power_cut_at_any_step() {
+fn acknowledged_writes_survive_power_loss_at_any_step() {
     let acknowledged: usize = (0..200).map(round).sum();
     assert!(1000 < acknowledged, "only {acknowledged} commands were acknowledged");
 }
 
 #[test]
-fn what_was_acknowledged_to_threads_survives_a_crash_at_any_moment() {
+fn concurrent_acknowledged_writes_survive_crash() {
     const WRITERS: usize = 4;
     const CRASHES: usize = 60;
 
@@ -164,12 +164,15 @@ fn what_was_acknowledged_to_threads_survives_a_crash_at_any_moment() {
     for (engine, disk, before, seen) in images {
         let found = restarted(&store, engine, disk);
         for writer in 0..WRITERS {
-            let (before, seen, there) = (before[writer], seen[writer], number(&found, writer));
+            let (before, seen, recovered) = (before[writer], seen[writer], number(&found, writer));
             assert!(
-                before <= there,
-                "writer {writer}: {before} was acknowledged, but {there} was recovered"
+                before <= recovered,
+                "writer {writer}: {before} was acknowledged, but {recovered} was recovered"
             );
-            assert!(seen <= there, "writer {writer}: {seen} was read, but {there} was recovered");
+            assert!(
+                seen <= recovered,
+                "writer {writer}: {seen} was read, but {recovered} was recovered"
+            );
         }
     }
 }

@@ -31,7 +31,7 @@ fn write(store: &Store, acknowledged: u32) -> u32 {
 }
 
 fn check(kind: Kind, dir: &Path, acknowledged: u32, case: &str) -> Store {
-    let store = Store::on_machine(kind, dir).unwrap_or_else(|error| panic!("{case}: {error}"));
+    let store = Store::open_on_disk(kind, dir).unwrap_or_else(|error| panic!("{case}: {error}"));
     for number in 0..acknowledged {
         let found = store.get(&format!("{number:04}"));
         assert_eq!(found, Some(bytes(&number.to_string())), "{case}: write {number}");
@@ -41,18 +41,19 @@ fn check(kind: Kind, dir: &Path, acknowledged: u32, case: &str) -> Store {
 
 /// Runs one case in which the fsync after `successes` successful ones fails. Returns whether the
 /// run reached that fsync.
-fn live_and_die(kind: Kind, successes: u64) -> bool {
+fn run_case(kind: Kind, successes: u64) -> bool {
     let scratch = tempfile::tempdir().unwrap();
-    let [live, at_once, after] = ["live", "at-once", "after"].map(|name| scratch.path().join(name));
-    for folder in ["engine", "raft", "snapshots"] {
-        std::fs::create_dir_all(live.join(folder)).unwrap();
+    let [live, after_failure, after_restart] =
+        ["live", "at-once", "after"].map(|name| scratch.path().join(name));
+    for subdir in ["engine", "raft", "snapshots"] {
+        std::fs::create_dir_all(live.join(subdir)).unwrap();
     }
     let disk = FailingDisk::new(&live).unwrap();
     // In a real store, the data directory code makes these directories durable.
     File::open(&live).unwrap().sync_all().unwrap();
 
     disk.fail_sync(successes);
-    let first = Store::on_machine(kind, &live);
+    let first = Store::open_on_disk(kind, &live);
     let acknowledged = first.as_ref().map_or(0, |store| write(store, 0));
     let has_failed = disk.has_failed();
     disk.kill();
@@ -60,31 +61,31 @@ fn live_and_die(kind: Kind, successes: u64) -> bool {
         store.storage.shutdown();
     }
     let case = format!("{kind}, after {successes} fsyncs");
-    disk.cut_power(&at_once).unwrap();
-    drop(check(kind, &at_once, acknowledged, &format!("{case} and a power loss")));
+    disk.cut_power(&after_failure).unwrap();
+    drop(check(kind, &after_failure, acknowledged, &format!("{case} and a power loss")));
 
     disk.restart();
     let store = check(kind, &live, acknowledged, &format!("{case} and a restart"));
     let acknowledged = write(&store, acknowledged);
-    disk.cut_power(&after).unwrap();
+    disk.cut_power(&after_restart).unwrap();
     drop(store);
-    check(kind, &after, acknowledged, &format!("{case}, a restart and a power loss"));
+    check(kind, &after_restart, acknowledged, &format!("{case}, a restart and a power loss"));
     has_failed
 }
 
-fn no_acknowledged_write_is_lost_by_a_sync_that_fails_once(kind: Kind) {
-    let failed = (0..).step_by(STEP).take_while(|&syncs| live_and_die(kind, syncs)).count();
+fn check_fsync_failures(kind: Kind) {
+    let failed = (0..).step_by(STEP).take_while(|&syncs| run_case(kind, syncs)).count();
     println!("injected {failed} fsync failures with {kind}");
     assert!(10 < failed, "expected more than 10 injected failures, got {failed}");
 }
 
 #[test]
-fn a_sync_that_fails_once_loses_no_acknowledged_write() {
-    no_acknowledged_write_is_lost_by_a_sync_that_fails_once(Kind::Fjall);
+fn fsync_failure_loses_no_acknowledged_write() {
+    check_fsync_failures(Kind::Fjall);
 }
 
 #[cfg(feature = "rocksdb")]
 #[test]
-fn a_sync_that_fails_once_loses_no_acknowledged_write_on_rocksdb() {
-    no_acknowledged_write_is_lost_by_a_sync_that_fails_once(Kind::RocksDb);
+fn fsync_failure_loses_no_acknowledged_write_on_rocksdb() {
+    check_fsync_failures(Kind::RocksDb);
 }

@@ -13,9 +13,9 @@ use std::{
 };
 
 use engine::{Engine, WriteBatch};
-use raftstore::store::DiskRoom;
+use raftstore::store::DiskSpace;
 use runtime::Rng;
-use storage::{Error, KeyModeLatch, Latching, Proposal, Result, StorageOptions};
+use storage::{Error, KeyModePinner, PinKeyModeFuture, Proposal, Result, StorageOptions};
 use txn::commands::{BatchRollback, Command, Commit, Mutation, MutationOp, Prewrite, TxnHeartBeat};
 use types::{
     ApiMode, Bytes, Cf, ErrorClass, KeyMode, RegionError, RequestContext, TimeStamp, limits,
@@ -47,7 +47,7 @@ impl Faulty {
 
     /// Proposes a write whose fsync blocks until [`Store::release_and_wait`] is called.
     fn propose_and_hold(&self, key: &str, value: &str) -> Proposal<()> {
-        self.store.hold();
+        self.store.block_syncs();
         let proposal = self.propose(key, value);
         self.store.disk.wait_for_held_sync();
         proposal
@@ -64,12 +64,12 @@ impl Faulty {
         // requests.
         storage.shutdown();
         assert!(matches!(storage.stopped(), Some(engine::Error::Poisoned { .. })));
-        assert_refused(self.propose("later", "x").wait());
-        assert_refused(storage.raw_delete(&self.ctx, "", bytes("later")).wait());
+        assert_rejected(self.propose("later", "x").wait());
+        assert_rejected(storage.raw_delete(&self.ctx, "", bytes("later")).wait());
         let read = self.get("later");
         assert!(matches!(read, Err(Error::Engine(engine::Error::Poisoned { .. }))), "{read:?}");
-        let said = self.store.stops.said();
-        assert_eq!(said.len(), 1, "the failure should be reported exactly once: {said:?}");
+        let errors = self.store.stops.errors();
+        assert_eq!(errors.len(), 1, "the failure should be reported exactly once: {errors:?}");
     }
 
     /// Simulates a power loss and restarts the store without faults.
@@ -91,19 +91,19 @@ where
 
 /// Asserts a definite, retryable failure, meaning that the write was not applied.
 #[track_caller]
-fn assert_refused<T: std::fmt::Debug>(answer: Result<T>) {
-    let error = answer.expect_err("the request should be rejected");
+fn assert_rejected<T: std::fmt::Debug>(result: Result<T>) {
+    let error = result.expect_err("the request should be rejected");
     assert!(matches!(error.class(), ErrorClass::BackOff | ErrorClass::Reroute), "{error}");
 }
 
 #[track_caller]
-fn assert_undetermined<T: std::fmt::Debug>(answer: Result<T>) {
-    let error = answer.expect_err("the outcome should be undetermined");
+fn assert_undetermined<T: std::fmt::Debug>(result: Result<T>) {
+    let error = result.expect_err("the outcome should be undetermined");
     assert_eq!(error.class(), ErrorClass::Undetermined, "{error}");
 }
 
 #[test]
-fn no_answer_leaves_and_nothing_is_seen_before_its_sync_has_returned() {
+fn write_is_not_acknowledged_or_visible_before_fsync() {
     let faulty = Faulty::new(ApiMode::V1);
     faulty.store.put("a", "old");
     let mut proposal = faulty.propose_and_hold("a", "new");
@@ -113,47 +113,51 @@ fn no_answer_leaves_and_nothing_is_seen_before_its_sync_has_returned() {
         Some(bytes("old")),
         "a read must not see a write that a crash could lose"
     );
-    faulty.store.settle(proposal).unwrap();
+    faulty.store.release_and_wait(proposal).unwrap();
     assert_eq!(faulty.get("a").unwrap(), Some(bytes("new")));
 }
 
 #[test]
-fn writes_that_gather_during_a_sync_share_the_next_one() {
+fn writes_queued_during_fsync_share_the_next_one() {
     const WRITES: u64 = 500;
     let faulty = Faulty::new(ApiMode::V1);
     faulty.store.put("a", "1");
     let (syncs, before) = (faulty.store.disk.syncs(), faulty.store.storage.statistics());
 
     let first = faulty.propose_and_hold("first", "x");
-    let gathered: Vec<_> = (0..WRITES).map(|n| faulty.propose(&format!("key {n}"), "x")).collect();
+    let queued: Vec<_> = (0..WRITES).map(|n| faulty.propose(&format!("key {n}"), "x")).collect();
     assert_eq!(faulty.store.storage.statistics().waiting, WRITES);
-    faulty.store.settle(first).unwrap();
-    gathered.into_iter().for_each(|proposal| proposal.wait().unwrap());
+    faulty.store.release_and_wait(first).unwrap();
+    queued.into_iter().for_each(|proposal| proposal.wait().unwrap());
 
     assert_eq!(faulty.store.disk.syncs(), syncs + 2);
     let after = faulty.store.storage.statistics();
     assert_eq!((after.groups - before.groups, after.syncs - before.syncs), (2, 2));
     assert_eq!((after.commands - before.commands, after.waiting), (WRITES + 1, 0));
-    assert_eq!(after.group_sizes.buckets[9], 1, "expected one group of 256 to 511 entries: {:?}", after.group_sizes);
+    assert_eq!(
+        after.group_sizes.buckets[9], 1,
+        "expected one group of 256 to 511 entries: {:?}",
+        after.group_sizes
+    );
 }
 
 #[test]
-fn what_is_applied_together_goes_into_the_engine_in_bounded_batches() {
+fn apply_writes_bounded_engine_batches() {
     const VALUE_BYTES: usize = 1 << 20;
     let faulty = Faulty::new(ApiMode::V1);
     let first = faulty.propose_and_hold("first", "x");
     let value = "v".repeat(VALUE_BYTES);
-    let gathered: Vec<_> = (0..20).map(|n| faulty.propose(&format!("key {n}"), &value)).collect();
-    faulty.store.settle(first).unwrap();
-    gathered.into_iter().for_each(|proposal| proposal.wait().unwrap());
+    let queued: Vec<_> = (0..20).map(|n| faulty.propose(&format!("key {n}"), &value)).collect();
+    faulty.store.release_and_wait(first).unwrap();
+    queued.into_iter().for_each(|proposal| proposal.wait().unwrap());
     let largest = faulty.engine.largest_batch.load(Ordering::Relaxed);
     // A batch ends with the first write that exceeds the limit.
-    let most = limits::WRITE_BATCH_BYTES_MAX + 2 * VALUE_BYTES;
-    assert!(VALUE_BYTES < largest && largest < most, "{largest} bytes");
+    let limit = limits::WRITE_BATCH_BYTES_MAX + 2 * VALUE_BYTES;
+    assert!(VALUE_BYTES < largest && largest < limit, "{largest} bytes");
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_acknowledged() {
+fn nothing_is_acknowledged_after_failed_fsync() {
     let faulty = Faulty::new(ApiMode::V1);
     faulty.store.put("a", "old");
     let syncs = faulty.store.disk.syncs();
@@ -162,9 +166,9 @@ fn after_a_failed_sync_nothing_is_acknowledged() {
     let waiting: Vec<_> = (0..10).map(|_| faulty.propose("b", "x")).collect();
 
     // This write reached the log, but may or may not be durable.
-    assert_undetermined(faulty.store.settle(in_sync));
+    assert_undetermined(faulty.store.release_and_wait(in_sync));
     // These writes never reached the log, so they fail definitely.
-    waiting.into_iter().for_each(|proposal| assert_refused(proposal.wait()));
+    waiting.into_iter().for_each(|proposal| assert_rejected(proposal.wait()));
     faulty.assert_stopped();
     assert_eq!(faulty.store.disk.syncs(), syncs + 1, "a failed fsync must not be retried");
 
@@ -174,17 +178,21 @@ fn after_a_failed_sync_nothing_is_acknowledged() {
 }
 
 #[test]
-fn what_the_engine_fails_to_take_is_not_acknowledged_and_comes_with_the_next_start() {
+fn failed_engine_write_is_replayed_on_restart() {
     let faulty = Faulty::new(ApiMode::V1);
     faulty.store.put("a", "old");
     faulty.engine.memory.fail_next_write(io::ErrorKind::Other);
     assert_undetermined(faulty.propose("a", "new").wait());
     faulty.assert_stopped();
-    assert_eq!(faulty.restarted().get("a"), Some(bytes("new")), "the write should be replayed from the Raft log");
+    assert_eq!(
+        faulty.restarted().get("a"),
+        Some(bytes("new")),
+        "the write should be replayed from the Raft log"
+    );
 }
 
 #[test]
-fn the_removal_of_a_range_that_is_cut_short_is_undetermined() {
+fn interrupted_destroy_range_is_undetermined() {
     let faulty = Faulty::new(ApiMode::V1);
     faulty.store.put("a", "1");
     faulty.engine.plan(&[Change::Done, Change::DiskFull]);
@@ -199,7 +207,7 @@ fn the_removal_of_a_range_that_is_cut_short_is_undetermined() {
 }
 
 #[test]
-fn a_read_that_finds_damage_stops_the_store() {
+fn corrupt_read_stops_store() {
     let faulty = Faulty::new(ApiMode::V1);
     faulty.store.put("a", "1");
     let view = faulty.store.storage.view().unwrap();
@@ -210,7 +218,7 @@ fn a_read_that_finds_damage_stops_the_store() {
 }
 
 #[test]
-fn a_stored_value_that_nobody_wrote_stops_the_store() {
+fn undecodable_value_stops_store() {
     let faulty = Faulty::new(ApiMode::V1Ttl);
     let mut batch = WriteBatch::new();
     batch.put(Cf::Default, "a", "no flags \x7f");
@@ -223,7 +231,7 @@ fn a_stored_value_that_nobody_wrote_stops_the_store() {
 }
 
 #[test]
-fn a_panic_in_the_engine_hangs_nobody() {
+fn engine_panic_does_not_hang_requests() {
     let faulty = Faulty::new(ApiMode::V1);
     faulty.store.put("a", "1");
     faulty.engine.plan(&[Change::Panic]);
@@ -231,13 +239,13 @@ fn a_panic_in_the_engine_hangs_nobody() {
     while faulty.store.storage.stopped().is_none() {
         std::thread::yield_now();
     }
-    assert_refused(faulty.propose("later", "x").wait());
+    assert_rejected(faulty.propose("later", "x").wait());
     faulty.store.storage.shutdown();
-    assert_eq!(faulty.store.stops.said().len(), 1, "the panic should be reported once");
+    assert_eq!(faulty.store.stops.errors().len(), 1, "the panic should be reported once");
 }
 
 #[test]
-fn a_store_that_is_shut_down_answers_what_waits() {
+fn shutdown_completes_pending_writes() {
     let faulty = Faulty::new(ApiMode::V1);
     let mut writes = vec![("first".to_owned(), faulty.propose_and_hold("first", "x"))];
     writes.extend((0..20).map(|n| {
@@ -251,7 +259,7 @@ fn a_store_that_is_shut_down_answers_what_waits() {
         writes.push(("late".to_owned(), faulty.propose("late", "x")));
         faulty.store.disk.release_syncs();
     });
-    assert_refused(faulty.propose("after", "x").wait());
+    assert_rejected(faulty.propose("after", "x").wait());
     assert!(faulty.store.storage.stopped().is_none(), "a clean shutdown is not a failure");
 
     let found = faulty.restarted();
@@ -265,7 +273,7 @@ fn a_store_that_is_shut_down_answers_what_waits() {
 }
 
 #[test]
-fn a_dropped_proposal_is_carried_out() {
+fn dropped_proposal_is_still_applied() {
     let faulty = Faulty::new(ApiMode::V1);
     drop(faulty.propose("a", "1"));
     faulty.store.put("b", "1");
@@ -273,7 +281,7 @@ fn a_dropped_proposal_is_carried_out() {
 }
 
 #[test]
-fn a_full_queue_refuses_and_recovers() {
+fn full_queue_rejects_writes_and_recovers() {
     let faulty = Faulty::new(ApiMode::V1);
     let large = Bytes::from(vec![0; limits::VALUE_BYTES_MAX]);
     let put_large =
@@ -285,12 +293,12 @@ fn a_full_queue_refuses_and_recovers() {
     for (put, fits) in kinds {
         let first = faulty.propose_and_hold("first", "x");
         let waiting: Vec<_> = (0..fits).map(|_| put()).collect();
-        let refused = put().wait();
+        let rejected = put().wait();
         assert!(
-            matches!(refused, Err(Error::Region(RegionError::ServerIsBusy { .. }))),
-            "{refused:?}"
+            matches!(rejected, Err(Error::Region(RegionError::ServerIsBusy { .. }))),
+            "{rejected:?}"
         );
-        faulty.store.settle(first).unwrap();
+        faulty.store.release_and_wait(first).unwrap();
         waiting.into_iter().for_each(|proposal| proposal.wait().unwrap());
         put().wait().unwrap();
     }
@@ -307,7 +315,7 @@ impl Wake for Counter {
 }
 
 #[test]
-fn the_last_waker_is_woken_once_for_answers_that_come_together() {
+fn batched_results_wake_latest_waker_once() {
     let faulty = Faulty::new(ApiMode::V1);
     let (old, new) = (Arc::new(Counter::default()), Arc::new(Counter::default()));
     let first = faulty.propose_and_hold("first", "x");
@@ -318,7 +326,7 @@ fn the_last_waker_is_woken_once_for_answers_that_come_together() {
             assert!(Pin::new(&mut *proposal).poll(&mut Context::from_waker(&waker)).is_pending());
         }
     }
-    faulty.store.settle(first).unwrap();
+    faulty.store.release_and_wait(first).unwrap();
     // The first put completes after the proposals, and the second after their wakers have been
     // woken.
     faulty.store.put("a", "2");
@@ -328,7 +336,7 @@ fn the_last_waker_is_woken_once_for_answers_that_come_together() {
 }
 
 #[test]
-fn the_threads_end_with_the_last_handle() {
+fn dropping_last_handle_stops_threads() {
     let faulty = Faulty::new(ApiMode::V1);
     faulty.store.put("a", "1");
     let engine = Arc::downgrade(&faulty.engine);
@@ -338,26 +346,26 @@ fn the_threads_end_with_the_last_handle() {
 
 /// A fake scheduler that does not pin the key mode until the test responds.
 #[derive(Default)]
-struct SlowLatch {
-    content: Arc<Mutex<LatchContent>>,
+struct SlowPinner {
+    content: Arc<Mutex<PinnerState>>,
 }
 
 #[derive(Default)]
-struct LatchContent {
+struct PinnerState {
     held: Option<KeyMode>,
     waiting: Vec<Waker>,
 }
 
-impl SlowLatch {
-    fn answer(&self, mode: KeyMode) {
+impl SlowPinner {
+    fn respond(&self, mode: KeyMode) {
         let mut content = self.content.lock().unwrap();
         content.held = Some(mode);
         content.waiting.drain(..).for_each(Waker::wake);
     }
 }
 
-impl KeyModeLatch for SlowLatch {
-    fn latch(&self, _: KeyMode) -> Latching {
+impl KeyModePinner for SlowPinner {
+    fn pin_key_mode(&self, _: KeyMode) -> PinKeyModeFuture {
         let content = self.content.clone();
         Box::pin(std::future::poll_fn(move |cx| {
             let mut content = content.lock().unwrap();
@@ -372,16 +380,16 @@ impl KeyModeLatch for SlowLatch {
     }
 }
 
-fn latched(engine: Arc<PlannedEngine>, latch: Arc<SlowLatch>) -> Store {
-    let options = StorageOptions { latch: Some(latch), ..Default::default() };
+fn store_with_pinner(engine: Arc<PlannedEngine>, pinner: Arc<SlowPinner>) -> Store {
+    let options = StorageOptions { key_mode_pinner: Some(pinner), ..Default::default() };
     Store::with(ApiMode::V1, engine, options)
 }
 
 #[test]
-fn first_writes_wait_for_the_latch_and_hold_nobody_else() {
-    for (mode, taken) in [(KeyMode::Raw, true), (KeyMode::Txn, false)] {
-        let latch = Arc::new(SlowLatch::default());
-        let store = latched(PlannedEngine::new(), latch.clone());
+fn first_writes_wait_for_key_mode_without_blocking_reads() {
+    for (mode, accepted) in [(KeyMode::Raw, true), (KeyMode::Txn, false)] {
+        let pinner = Arc::new(SlowPinner::default());
+        let store = store_with_pinner(PlannedEngine::new(), pinner.clone());
         let ctx = store.context(b"a");
         let mut first = store.storage.raw_put(&ctx, "", bytes("a"), bytes("1"), 0);
         let mut second = store.storage.raw_batch_put(&ctx, "", vec![pair("b", "1")], &[]);
@@ -389,17 +397,17 @@ fn first_writes_wait_for_the_latch_and_hold_nobody_else() {
         assert_eq!(store.storage.statistics().commands, 0, "nothing should be proposed yet");
         assert_eq!((store.get("a"), store.storage.key_mode()), (None, None));
 
-        latch.answer(mode);
-        let answers = [first.wait(), second.wait()];
+        pinner.respond(mode);
+        let results = [first.wait(), second.wait()];
         assert_eq!(store.storage.key_mode(), Some(mode));
-        if taken {
-            answers.into_iter().for_each(|answer| answer.unwrap());
+        if accepted {
+            results.into_iter().for_each(|result| result.unwrap());
             assert_eq!(store.all(), [pair("a", "1"), pair("b", "1")]);
         } else {
-            for answer in answers {
+            for result in results {
                 assert!(
-                    matches!(answer, Err(Error::KeyModeConflict { held: KeyMode::Txn, .. })),
-                    "{answer:?}"
+                    matches!(result, Err(Error::KeyModeConflict { held: KeyMode::Txn, .. })),
+                    "{result:?}"
                 );
             }
             assert_eq!(store.all(), []);
@@ -408,11 +416,11 @@ fn first_writes_wait_for_the_latch_and_hold_nobody_else() {
 }
 
 #[test]
-fn nothing_is_written_before_the_record_of_the_latch() {
+fn key_mode_is_recorded_before_first_write() {
     let engine = PlannedEngine::new();
-    let latch = Arc::new(SlowLatch::default());
-    latch.answer(KeyMode::Raw);
-    let store = latched(engine.clone(), latch);
+    let pinner = Arc::new(SlowPinner::default());
+    pinner.respond(KeyMode::Raw);
+    let store = store_with_pinner(engine.clone(), pinner);
     let recorded = || storage::identity::load(&*engine as &dyn Engine).unwrap().unwrap().key_mode;
     let ctx = store.context(b"a");
     let put = |key: &str| store.storage.raw_put(&ctx, "", bytes(key), bytes("1"), 0).wait();
@@ -426,7 +434,7 @@ fn nothing_is_written_before_the_record_of_the_latch() {
 }
 
 #[test]
-fn what_is_under_way_ends_on_a_disk_that_is_almost_full() {
+fn almost_full_disk_allows_deletes_and_pending_transactions() {
     let store = Store::new(ApiMode::V2);
     let (raw, key) = ("r\0\0\0k", bytes("x\0\0\0k"));
     let (raw_ctx, ctx) = (store.context(raw.as_bytes()), store.context(&key));
@@ -456,28 +464,28 @@ fn what_is_under_way_ends_on_a_disk_that_is_almost_full() {
     assert_eq!(put(raw_ctx), Ok(()));
     write(&store, ctx, prewrite(MutationOp::Put, 10)).unwrap();
 
-    store.set_room(DiskRoom::Little);
+    store.set_disk_space(DiskSpace::Low);
     assert_eq!((put(raw_ctx), put(allowed(raw_ctx)), delete()), (Err(true), Ok(()), Ok(())));
     let primary = key.clone();
-    let prolong = TxnHeartBeat { primary, start_ts: TimeStamp(10), advise_ttl: 2000 };
-    write(&store, ctx, prolong).unwrap();
+    let heartbeat = TxnHeartBeat { primary, start_ts: TimeStamp(10), advise_ttl: 2000 };
+    write(&store, ctx, heartbeat).unwrap();
     write(&store, ctx, commit(10)).unwrap();
     assert!(is_full(write(&store, ctx, prewrite(MutationOp::Put, 20)).unwrap_err()));
     write(&store, allowed(ctx), prewrite(MutationOp::Put, 20)).unwrap();
     write(&store, ctx, roll_back(20)).unwrap();
     write(&store, ctx, prewrite(MutationOp::Del, 30)).unwrap();
 
-    store.set_room(DiskRoom::None);
+    store.set_disk_space(DiskSpace::None);
     assert_eq!((put(allowed(raw_ctx)), delete()), (Err(true), Err(true)));
     assert!(is_full(write(&store, ctx, commit(30)).unwrap_err()));
 
-    store.set_room(DiskRoom::Enough);
+    store.set_disk_space(DiskSpace::Sufficient);
     write(&store, ctx, commit(30)).unwrap();
     assert_eq!(put(raw_ctx), Ok(()));
 }
 
 #[test]
-fn large_transactional_writes_take_turns_and_hold_up_no_small_ones() {
+fn large_txn_writes_are_serialized_without_blocking_small_ones() {
     let store = Store::new(ApiMode::V2);
     let ctx = store.context(b"x\0\0\0k");
     let prewrite = |key: &str, value_bytes: usize| {
@@ -490,20 +498,20 @@ fn large_transactional_writes_take_turns_and_hold_up_no_small_ones() {
     let mut cx = Context::from_waker(Waker::noop());
     let before = proposed();
 
-    store.hold();
+    store.block_syncs();
     let mut first = pin!(store.storage.txn_write(&ctx, prewrite("x\0\0\0a", 2 << 20)));
     let mut second = pin!(store.storage.txn_write(&ctx, prewrite("x\0\0\0b", 2 << 20)));
     let mut small = pin!(store.storage.txn_write(&ctx, prewrite("x\0\0\0c", 1)));
     assert!(first.as_mut().poll(&mut cx).is_pending() && proposed() == before + 1);
     assert!(second.as_mut().poll(&mut cx).is_pending() && proposed() == before + 1);
     assert!(small.as_mut().poll(&mut cx).is_pending() && proposed() == before + 2);
-    store.settle(first).unwrap().unwrap();
-    store.settle(second).unwrap().unwrap();
-    store.settle(small).unwrap().unwrap();
+    store.release_and_wait(first).unwrap().unwrap();
+    store.release_and_wait(second).unwrap().unwrap();
+    store.release_and_wait(small).unwrap().unwrap();
 }
 
 /// Executes a transactional command, and panics on a key error.
-fn write<C: Command>(store: &Store, ctx: RequestContext, command: C) -> Result<C::Answer> {
-    let written = store.settle(store.storage.txn_write(&ctx, command))?;
+fn write<C: Command>(store: &Store, ctx: RequestContext, command: C) -> Result<C::Response> {
+    let written = store.release_and_wait(store.storage.txn_write(&ctx, command))?;
     Ok(written.unwrap_or_else(|error| panic!("{error:?}")))
 }

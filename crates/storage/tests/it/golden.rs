@@ -25,11 +25,11 @@ use std::{
     time::Duration,
 };
 
-use engine::{Family, MemoryEngine};
+use engine::{ColumnFamily, MemoryEngine};
 use goldenscript::{ArgumentConsumer, Command, Runner};
 use storage::{
-    Error, KeyModeLatch, KvPair, Latching, Proposal, RawBatchScan, RawScan, Result, StorageOptions,
-    Swapped, View,
+    Error, KeyModePinner, KvPair, PinKeyModeFuture, Proposal, RawBatchScan, RawScan, Result,
+    StorageOptions, Swapped, View,
 };
 use types::{
     ApiMode, ApiVersion, Bytes, ClusterId, KeyMode, KeyRange, PeerId, Region, RegionEpoch,
@@ -40,14 +40,18 @@ use crate::support::{BEGIN_S, Store};
 
 #[test]
 fn scripts() {
-    let folder = Path::new("tests/it/golden/raw");
+    let dir = Path::new("tests/it/golden/raw");
     let mut scripts: Vec<_> =
-        std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+        std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     scripts.sort();
     assert!(25 <= scripts.len(), "only {} scripts were found", scripts.len());
     for script in scripts {
         let text = std::fs::read_to_string(&script).unwrap();
-        assert!(text.starts_with("# "), "{} must start with a comment that states the property it tests", script.display());
+        assert!(
+            text.starts_with("# "),
+            "{} must start with a comment that states the property it tests",
+            script.display()
+        );
         // Print the script name, so that it appears above any diff.
         println!("{}", script.display());
         goldenscript::run(&mut Script::default(), &script).unwrap();
@@ -59,28 +63,28 @@ type Fallible<T> = std::result::Result<T, Box<dyn StdError>>;
 #[derive(Default)]
 struct Script {
     store: Option<Store>,
-    latch: Option<Arc<TestLatch>>,
+    latch: Option<Arc<TestPinner>>,
     views: BTreeMap<String, View>,
     /// Writes that were proposed while log fsyncs are blocked.
-    later: Vec<(String, Later)>,
+    later: Vec<(String, PendingWrite)>,
 }
 
-enum Later {
+enum PendingWrite {
     Done(Proposal<()>),
     Swapped(Proposal<Swapped>),
 }
 
 /// A fake scheduler that pins the key mode.
 #[derive(Debug)]
-struct TestLatch {
+struct TestPinner {
     held: Mutex<Option<KeyMode>>,
     down: bool,
-    asked: AtomicU64,
+    calls: AtomicU64,
 }
 
-impl KeyModeLatch for TestLatch {
-    fn latch(&self, wanted: KeyMode) -> Latching {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+impl KeyModePinner for TestPinner {
+    fn pin_key_mode(&self, wanted: KeyMode) -> PinKeyModeFuture {
+        self.calls.fetch_add(1, Ordering::Relaxed);
         if self.down {
             return Box::pin(future::ready(Err("connection refused".to_owned())));
         }
@@ -103,7 +107,7 @@ impl Runner for Script {
                 let shown = command.to_string();
                 let later = context.tags.contains("later");
                 if later {
-                    self.store()?.hold();
+                    self.store()?.block_syncs();
                 }
                 let write = self.write(&command.name, &mut args)?;
                 if later {
@@ -152,10 +156,10 @@ impl Script {
                 "txn" => Some(KeyMode::Txn),
                 _ => None,
             };
-            Arc::new(TestLatch {
+            Arc::new(TestPinner {
                 held: Mutex::new(held),
                 down: latch == "down",
-                asked: AtomicU64::new(0),
+                calls: AtomicU64::new(0),
             })
         });
         *self = Script { latch: self.latch.take(), ..Script::default() };
@@ -173,8 +177,8 @@ impl Script {
     }
 
     fn options(&self) -> StorageOptions {
-        let latch = self.latch.clone().map(|latch| latch as Arc<dyn KeyModeLatch>);
-        StorageOptions { latch, ..StorageOptions::default() }
+        let latch = self.latch.clone().map(|latch| latch as Arc<dyn KeyModePinner>);
+        StorageOptions { key_mode_pinner: latch, ..StorageOptions::default() }
     }
 
     fn clock(&mut self, args: &mut ArgumentConsumer<'_>) -> Fallible<String> {
@@ -188,7 +192,7 @@ impl Script {
         Ok(String::new())
     }
 
-    fn write(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> Fallible<Later> {
+    fn write(&mut self, name: &str, args: &mut ArgumentConsumer<'_>) -> Fallible<PendingWrite> {
         let cf = args.take_key("cf").unwrap_or_default().to_owned();
         let ttls = parse_numbers(args.take_key("ttl"))?;
         let expected = args.take_key("expected").map(parse_value).transpose()?.flatten();
@@ -212,15 +216,19 @@ impl Script {
         let mut next = || texts.next().unwrap_or_default();
         let ttl_s = ttls.first().copied().unwrap_or(0);
         Ok(match name {
-            "put" => Later::Done(storage.raw_put(&ctx, &cf, next(), next(), ttl_s)),
-            "batch_put" => Later::Done(storage.raw_batch_put(&ctx, &cf, pairs, &ttls)),
-            "delete" => Later::Done(storage.raw_delete(&ctx, &cf, next())),
-            "batch_delete" => Later::Done(storage.raw_batch_delete(&ctx, &cf, texts.collect())),
-            "delete_range" => Later::Done(storage.raw_delete_range(&ctx, &cf, next(), next())),
-            "destroy" => Later::Done(storage.unsafe_destroy_range(next(), next())),
+            "put" => PendingWrite::Done(storage.raw_put(&ctx, &cf, next(), next(), ttl_s)),
+            "batch_put" => PendingWrite::Done(storage.raw_batch_put(&ctx, &cf, pairs, &ttls)),
+            "delete" => PendingWrite::Done(storage.raw_delete(&ctx, &cf, next())),
+            "batch_delete" => {
+                PendingWrite::Done(storage.raw_batch_delete(&ctx, &cf, texts.collect()))
+            }
+            "delete_range" => {
+                PendingWrite::Done(storage.raw_delete_range(&ctx, &cf, next(), next()))
+            }
+            "destroy" => PendingWrite::Done(storage.unsafe_destroy_range(next(), next())),
             "cas" => {
                 let new = new.ok_or("cas KEY expected=VALUE|none new=VALUE|none")?;
-                Later::Swapped(storage.raw_compare_and_swap(
+                PendingWrite::Swapped(storage.raw_compare_and_swap(
                     &ctx,
                     &cf,
                     next(),
@@ -233,11 +241,13 @@ impl Script {
         })
     }
 
-    fn settle(&self, write: Later) -> String {
+    fn settle(&self, write: PendingWrite) -> String {
         let store = self.store.as_ref().expect("a store should be open");
         match write {
-            Later::Done(proposal) => show(store.settle(proposal), |()| "ok".to_owned()),
-            Later::Swapped(proposal) => show(store.settle(proposal), show_swapped),
+            PendingWrite::Done(proposal) => {
+                show(store.release_and_wait(proposal), |()| "ok".to_owned())
+            }
+            PendingWrite::Swapped(proposal) => show(store.release_and_wait(proposal), show_swapped),
         }
     }
 
@@ -247,8 +257,8 @@ impl Script {
         for (shown, write) in &mut self.later {
             // A write that is waiting for the key mode is only proposed when it is polled.
             let pending = match write {
-                Later::Done(proposal) => Pin::new(proposal).poll(&mut cx).is_pending(),
-                Later::Swapped(proposal) => Pin::new(proposal).poll(&mut cx).is_pending(),
+                PendingWrite::Done(proposal) => Pin::new(proposal).poll(&mut cx).is_pending(),
+                PendingWrite::Swapped(proposal) => Pin::new(proposal).poll(&mut cx).is_pending(),
             };
             assert!(pending, "{shown} completed before the fsync");
         }
@@ -284,7 +294,7 @@ impl Script {
             };
             texts.iter().map(range).collect()
         };
-        let answer = match command.name.as_str() {
+        let result = match command.name.as_str() {
             "get" => show(view.raw_get(&ctx, &cf, &first), |value| show_value(value.as_ref())),
             "batch_get" => {
                 let keys =
@@ -310,13 +320,13 @@ impl Script {
             }),
             _ => return Err("not a read".into()),
         };
-        Ok(format!("{command} → {answer}\n"))
+        Ok(format!("{command} → {result}\n"))
     }
 
     fn sweep(&mut self, args: &mut ArgumentConsumer<'_>) -> Fallible<String> {
         let keys_max = args.next_pos().ok_or("sweep KEYS")?.parse()?;
         let store = self.store()?;
-        let sweep = store.settle(store.storage.sweep_expired(keys_max))?;
+        let sweep = store.release_and_wait(store.storage.sweep_expired(keys_max))?;
         let end = if sweep.finished { ", at the end" } else { "" };
         Ok(format!("examined {}, removed {}{end}\n", sweep.examined, sweep.removed))
     }
@@ -326,8 +336,9 @@ impl Script {
         let with_meta = args.next_pos() == Some("meta");
         let snapshot = self.store()?.engine.snapshot()?;
         let mut out = String::new();
-        for family in
-            Family::ALL.into_iter().filter(|family| with_meta == (*family == Family::Meta))
+        for family in ColumnFamily::ALL
+            .into_iter()
+            .filter(|family| with_meta == (*family == ColumnFamily::Meta))
         {
             let mut iter = snapshot.iter(family, &KeyRange::all())?;
             let mut valid = iter.seek_to_first()?;
@@ -353,7 +364,7 @@ impl Script {
             writeln!(
                 out,
                 "latch asked {} times, holds {held}",
-                latch.asked.load(Ordering::Relaxed)
+                latch.calls.load(Ordering::Relaxed)
             )?;
         }
         Ok(out)
@@ -439,9 +450,9 @@ fn parse_bytes(text: &str) -> Fallible<Bytes> {
     Ok(Bytes::copy_from_slice(text.as_bytes()))
 }
 
-fn show<T>(answer: Result<T>, show: impl FnOnce(T) -> String) -> String {
-    match answer {
-        Ok(answer) => show(answer),
+fn show<T>(result: Result<T>, show: impl FnOnce(T) -> String) -> String {
+    match result {
+        Ok(result) => show(result),
         Err(error) => {
             let mut out = format!("{} {:?}: {error}", error.code(), error.class());
             if let Error::Region(RegionError::EpochNotMatch { regions }) = &error {

@@ -2,13 +2,13 @@
 //! `cargo test -p storage --test it project1::`.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-runtime::answer_for_the_disk!();
+runtime::intercept_disk_io!();
 
 mod crash;
 mod failing_disk;
 mod faults;
 mod golden;
 mod model;
-mod moments;
 mod project1;
 mod support;
+mod txn_snapshots;

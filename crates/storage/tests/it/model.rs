@@ -138,7 +138,7 @@ impl World {
     }
 
     fn run(&mut self, action: Action) {
-        self.store.hold();
+        self.store.block_syncs();
         let now_ms = self.store.clock.wall_ms();
         let storage = self.store.storage.clone();
         let ctx = self.ctx;
@@ -203,7 +203,7 @@ impl World {
             Action::Sweep { keys_max } => {
                 // A sweep only deletes expired keys, so it must not change the visible data.
                 let before = self.model.pairs(&self.key(0), &self.key(KEYS), now_ms);
-                self.store.settle(storage.sweep_expired(keys_max)).unwrap();
+                self.store.release_and_wait(storage.sweep_expired(keys_max)).unwrap();
                 self.commit();
                 assert_eq!(self.model.pairs(&self.key(0), &self.key(KEYS), now_ms), before);
             }
@@ -231,10 +231,10 @@ impl World {
     /// Waits for all pending proposals, and compares their results and all data with the model.
     fn commit(&mut self) {
         for proposal in self.done.drain(..) {
-            self.store.settle(proposal).unwrap();
+            self.store.release_and_wait(proposal).unwrap();
         }
         for (proposal, expected) in self.swapped.drain(..) {
-            assert_eq!(self.store.settle(proposal).unwrap(), expected);
+            assert_eq!(self.store.release_and_wait(proposal).unwrap(), expected);
         }
         let now_ms = self.store.clock.wall_ms();
         let expected = self.model.pairs(&self.key(0), &self.key(KEYS), now_ms);
@@ -246,11 +246,11 @@ impl World {
             let key = self.key(n);
             assert_eq!(view.raw_get(&self.ctx, "", &key).unwrap(), self.model.get(&key, now_ms));
             if self.store.api.has_ttl() {
-                let left = self
+                let remaining_ttl = self
                     .model
                     .get(&key, now_ms)
                     .map(|_| self.model.0[&key].1.map_or(0, |at| (at - now_ms).div_ceil(1000)));
-                assert_eq!(view.raw_key_ttl(&self.ctx, "", &key).unwrap(), left);
+                assert_eq!(view.raw_key_ttl(&self.ctx, "", &key).unwrap(), remaining_ttl);
             }
         }
     }
@@ -275,7 +275,7 @@ fn check(api: ApiMode, actions: Vec<Action>) {
     }
     world.commit();
     // A full sweep must leave the visible data unchanged.
-    while !world.store.settle(world.store.storage.sweep_expired(5)).unwrap().finished {}
+    while !world.store.release_and_wait(world.store.storage.sweep_expired(5)).unwrap().finished {}
     world.commit();
 }
 

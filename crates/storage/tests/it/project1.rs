@@ -11,8 +11,8 @@ use crate::support::{Store, bytes, pair};
 
 /// Runs a test once per engine, on an empty store.
 fn on_each_engine(test: impl Fn(&Course)) {
-    let folder = tempfile::tempdir().unwrap();
-    for engine in [Arc::new(MemoryEngine::new()) as Arc<dyn Engine>, fjall(folder.path())] {
+    let dir = tempfile::tempdir().unwrap();
+    for engine in [Arc::new(MemoryEngine::new()) as Arc<dyn Engine>, fjall(dir.path())] {
         let store = Store::with(ApiMode::V1, engine, StorageOptions::default());
         test(&Course { ctx: store.context(b""), store });
     }

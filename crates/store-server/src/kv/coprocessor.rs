@@ -7,7 +7,7 @@
 
 use std::{pin::pin, sync::Arc};
 
-use coprocessor::{Allowance, Direction, Source};
+use coprocessor::{Budget, Direction, Source};
 use engine::Snapshot;
 use prost::Message as _;
 use proto::{
@@ -15,23 +15,19 @@ use proto::{
     tipb,
 };
 use rpc::convert::with_remedy;
-use storage::{Error, Wanted};
+use storage::{Error, ReadTarget};
 use txn::{Cursor, CursorOptions, KeyError, Read};
 use types::{Bytes, Code, KeyRange, Region, key};
 
-use super::{KvService, errors::Answer, reads::Allowed, txn::convert_txn::lock_to_proto};
+use super::{KvService, errors::ErrorResponse, reads::ReadBudget, txn::convert_txn::lock_to_proto};
 
 /// The `Request.tp` values of DAG requests and analyze requests.
 const SELECT: i64 = 103;
 const ANALYZE: i64 = 104;
 
 /// A function that executes one type of coprocessor request.
-type Compute = fn(
-    Bytes,
-    &[KeyRange],
-    &mut dyn Source,
-    &mut dyn Allowance,
-) -> Result<Vec<u8>, coprocessor::Error>;
+type Compute =
+    fn(Bytes, &[KeyRange], &mut dyn Source, &mut dyn Budget) -> Result<Vec<u8>, coprocessor::Error>;
 
 impl KvService {
     /// Executes a coprocessor request on the rows of a region.
@@ -40,18 +36,18 @@ impl KvService {
             SELECT => coprocessor::select,
             ANALYZE => coprocessor::analyze,
             other => {
-                let what = format!("unsupported coprocessor request type {other}");
-                return failed(with_remedy(&what, Code::Unsupported));
+                let message = format!("unsupported coprocessor request type {other}");
+                return failed(with_remedy(&message, Code::Unsupported));
             }
         };
         let ranges = request.ranges.into_iter();
         let ranges = ranges.map(|range| KeyRange { start: range.start, end: range.end }).collect();
-        match check(ranges) {
+        match check_ranges(ranges) {
             Err(error) => Response::failed(&error),
             Ok(ranges) => {
                 let computed =
                     self.compute(request.context, request.start_ts, compute, request.data, ranges);
-                match self.known(pin!(computed)).await {
+                match self.await_split_reports(pin!(computed)).await {
                     Ok(response) => response,
                     Err(error) => Response::failed(&error),
                 }
@@ -69,19 +65,19 @@ impl KvService {
     ) -> Result<Response, Error> {
         let ranges = Arc::new(ranges);
         let (keyspace, ranges_to_read) = without_keyspace(&ranges)?;
-        let wanted = Wanted::Ranges(&ranges);
-        let read = move |allowed: &Allowed<'_>,
+        let wanted = ReadTarget::Ranges(&ranges);
+        let read = move |budget: &ReadBudget<'_>,
                          read: &Read<'_>,
                          snapshot: &dyn Snapshot,
                          region: &Region| {
             let (keys, keyspace) = (storage::user_range(region), keyspace.clone());
             let mut rows = Rows { read, snapshot, keys, keyspace, cursor: None };
-            match compute(plan.clone(), &ranges_to_read, &mut rows, &mut Spending(allowed)) {
-                Ok(data) => Ok(Ok(allowed.held().keep(data.into()))),
+            match compute(plan.clone(), &ranges_to_read, &mut rows, &mut RequestBudget(budget)) {
+                Ok(data) => Ok(Ok(budget.held().keep(data.into()))),
                 // Pass engine and lock errors to the storage layer, which handles them as for any
                 // other read.
                 Err(coprocessor::Error::Read(error)) => Err(error),
-                Err(error) => Ok(Err(refused(error))),
+                Err(error) => Ok(Err(error_response(error))),
             }
         };
         // The response data already carries its memory reservation.
@@ -98,7 +94,7 @@ impl KvService {
 }
 
 /// Checks that no range in a request is empty.
-fn check(ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, Error> {
+fn check_ranges(ranges: Vec<KeyRange>) -> Result<Vec<KeyRange>, Error> {
     match ranges.iter().find(|range| range.end <= range.start) {
         None => Ok(ranges),
         Some(KeyRange { start, end }) => Err(Error::InvalidRequest(format!(
@@ -117,14 +113,18 @@ fn without_keyspace(ranges: &Arc<Vec<KeyRange>>) -> Result<(Bytes, Arc<Vec<KeyRa
     if keyspace.is_empty() {
         return Ok((keyspace, Arc::clone(ranges)));
     }
-    let within = |bound: &Bytes| {
+    let strip_keyspace = |bound: &Bytes| {
         let rest = bound.strip_prefix(&keyspace[..]);
         rest.map(|rest| bound.slice_ref(rest)).ok_or_else(|| {
-            Error::InvalidRequest(format!("key {} is outside the keyspace of the request's first range", key::display(bound)))
+            Error::InvalidRequest(format!(
+                "key {} is outside the keyspace of the request's first range",
+                key::display(bound)
+            ))
         })
     };
-    let inner =
-        |range: &KeyRange| Ok(KeyRange { start: within(&range.start)?, end: within(&range.end)? });
+    let inner = |range: &KeyRange| {
+        Ok(KeyRange { start: strip_keyspace(&range.start)?, end: strip_keyspace(&range.end)? })
+    };
     let ranges = ranges.iter().map(inner).collect::<Result<_, Error>>()?;
     Ok((keyspace, Arc::new(ranges)))
 }
@@ -134,7 +134,7 @@ fn failed(other_error: String) -> Response {
 }
 
 /// Builds the response for a request that failed during plan execution.
-fn refused(error: coprocessor::Error) -> Response {
+fn error_response(error: coprocessor::Error) -> Response {
     let code = match error {
         coprocessor::Error::Value { code, message } => {
             let error = Some(tipb::Error { code: Some(code), msg: Some(message) });
@@ -145,7 +145,7 @@ fn refused(error: coprocessor::Error) -> Response {
         coprocessor::Error::Corrupt { .. } => Code::Corrupt,
         coprocessor::Error::Read(_)
         | coprocessor::Error::Invalid(_)
-        | coprocessor::Error::GivenUp(_) => Code::InvalidRequest,
+        | coprocessor::Error::Aborted(_) => Code::InvalidRequest,
     };
     failed(with_remedy(&error.to_string(), code))
 }
@@ -163,7 +163,7 @@ struct Rows<'a> {
 
 impl Rows<'_> {
     /// Prepends the keyspace prefix to one of the plan's keys.
-    fn whole(&self, key: &[u8]) -> Bytes {
+    fn with_keyspace(&self, key: &[u8]) -> Bytes {
         [&self.keyspace[..], key].concat().into()
     }
 }
@@ -180,7 +180,10 @@ impl Source for Rows<'_> {
         let range = if self.keyspace.is_empty() {
             self.keys.intersect(range)
         } else {
-            self.keys.intersect(&KeyRange::new(self.whole(&range.start), self.whole(&range.end)))
+            self.keys.intersect(&KeyRange::new(
+                self.with_keyspace(&range.start),
+                self.with_keyspace(&range.end),
+            ))
         };
         self.cursor = Some(self.read.cursor(self.snapshot, &range, options)?);
         Ok(())
@@ -197,15 +200,15 @@ impl Source for Rows<'_> {
     }
 
     fn get(&mut self, key: &[u8]) -> coprocessor::Result<Option<Bytes>> {
-        let key = self.whole(key);
+        let key = self.with_keyspace(key);
         if self.keys.contains(&key) { Ok(self.read.get(self.snapshot, &key)?) } else { Ok(None) }
     }
 }
 
 /// Enforces a request's time and memory budget on plan execution.
-struct Spending<'a>(&'a Allowed<'a>);
+struct RequestBudget<'a>(&'a ReadBudget<'a>);
 
-impl Allowance for Spending<'_> {
+impl Budget for RequestBudget<'_> {
     fn check(&mut self, bytes: usize) -> coprocessor::Result<()> {
         Ok(self.0.check(bytes).map_err(txn::Error::Engine)?)
     }

@@ -86,34 +86,34 @@ pub(crate) fn region_error(error: &RegionError) -> Box<errorpb::Error> {
 }
 
 /// The wire form of an error: either a region error or a message string.
-enum Wire {
+enum WireError {
     Region(Box<errorpb::Error>),
     Text(String),
 }
 
-fn wire(error: &Error) -> Wire {
+fn to_wire(error: &Error) -> WireError {
     match error {
-        Error::Region(error) => Wire::Region(region_error(error)),
+        Error::Region(error) => WireError::Region(region_error(error)),
         // Nothing was written and the scheduler outage is temporary. Use a region error, because
         // clients retry only those automatically.
         Error::KeyModeUnavailable { .. } => {
             let (reason, retry_after) = (text(error), limits::RETRY_STOPPED_AFTER);
-            Wire::Region(region_error(&RegionError::ServerIsBusy { reason, retry_after }))
+            WireError::Region(region_error(&RegionError::ServerIsBusy { reason, retry_after }))
         }
         Error::Engine(engine::Error::DiskFull { path }) => {
             let reason = format!("no space left for {}", path.display());
-            Wire::Region(Box::new(errorpb::Error {
+            WireError::Region(Box::new(errorpb::Error {
                 message: text(error),
                 disk_full: Some(errorpb::DiskFull { store_id: Vec::new(), reason }),
                 ..errorpb::Error::default()
             }))
         }
-        other => Wire::Text(text(other)),
+        other => WireError::Text(text(other)),
     }
 }
 
 /// A response message that can carry an error.
-pub(crate) trait Answer: Default {
+pub(crate) trait ErrorResponse: Default {
     /// Stores `error` in the response.
     fn set_error(&mut self, error: &Error);
 
@@ -122,9 +122,9 @@ pub(crate) trait Answer: Default {
 
     /// Creates a response that contains only `error`.
     fn failed(error: &Error) -> Self {
-        let mut answer = Self::default();
-        answer.set_error(error);
-        answer
+        let mut response = Self::default();
+        response.set_error(error);
+        response
     }
 
     /// Converts the response to the result of a unary call. An undetermined result becomes the gRPC
@@ -140,13 +140,13 @@ pub(crate) trait Answer: Default {
 }
 
 /// Implements [`ErrorResponse`] for responses with a `region_error` field and an `error` string.
-macro_rules! answers_with_text {
-    ($($answer:path),* $(,)?) => {$(
-        impl Answer for $answer {
+macro_rules! responses_with_text {
+    ($($response:path),* $(,)?) => {$(
+        impl ErrorResponse for $response {
             fn set_error(&mut self, error: &Error) {
-                match wire(error) {
-                    Wire::Region(error) => self.region_error = Some(error),
-                    Wire::Text(text) => self.error = text,
+                match to_wire(error) {
+                    WireError::Region(error) => self.region_error = Some(error),
+                    WireError::Text(text) => self.error = text,
                 }
             }
 
@@ -157,7 +157,7 @@ macro_rules! answers_with_text {
     )*};
 }
 
-answers_with_text!(
+responses_with_text!(
     kvrpcpb::RawGetResponse,
     kvrpcpb::RawPutResponse,
     kvrpcpb::RawBatchPutResponse,
@@ -177,11 +177,11 @@ answers_with_text!(
     proto::internal::WrittenResponse,
 );
 
-impl Answer for coprocessor::Response {
+impl ErrorResponse for coprocessor::Response {
     fn set_error(&mut self, error: &Error) {
-        match wire(error) {
-            Wire::Region(error) => self.region_error = Some(error),
-            Wire::Text(text) => self.other_error = text,
+        match to_wire(error) {
+            WireError::Region(error) => self.region_error = Some(error),
+            WireError::Text(text) => self.other_error = text,
         }
     }
 
@@ -191,7 +191,7 @@ impl Answer for coprocessor::Response {
 }
 
 /// PhysicalScanLock is not addressed to a region, so all errors go into the `error` string.
-impl Answer for kvrpcpb::PhysicalScanLockResponse {
+impl ErrorResponse for kvrpcpb::PhysicalScanLockResponse {
     fn set_error(&mut self, error: &Error) {
         self.error = text(error);
     }
@@ -203,13 +203,13 @@ impl Answer for kvrpcpb::PhysicalScanLockResponse {
 
 /// Implements [`ErrorResponse`] for responses with a `region_error` field and a list of pairs, each
 /// of which can carry an error.
-macro_rules! answers_with_pairs {
-    ($($answer:path: $pairs:ident),* $(,)?) => {$(
-        impl Answer for $answer {
+macro_rules! responses_with_pairs {
+    ($($response:path: $pairs:ident),* $(,)?) => {$(
+        impl ErrorResponse for $response {
             fn set_error(&mut self, error: &Error) {
-                match wire(error) {
-                    Wire::Region(error) => self.region_error = Some(error),
-                    Wire::Text(abort) => {
+                match to_wire(error) {
+                    WireError::Region(error) => self.region_error = Some(error),
+                    WireError::Text(abort) => {
                         let error = kvrpcpb::KeyError { abort, ..kvrpcpb::KeyError::default() };
                         self.$pairs = vec![kvrpcpb::KvPair { error: Some(Box::new(error)), ..Default::default() }];
                     }
@@ -223,19 +223,19 @@ macro_rules! answers_with_pairs {
     )*};
 }
 
-answers_with_pairs!(
+responses_with_pairs!(
     kvrpcpb::RawBatchGetResponse: pairs,
     kvrpcpb::RawScanResponse: kvs,
     kvrpcpb::RawBatchScanResponse: kvs,
 );
 
 /// A response message that can carry a key error, such as a lock or a write conflict.
-pub(crate) trait KeyAnswer: Answer {
+pub(crate) trait KeyErrorResponse: ErrorResponse {
     /// Stores `error` in the response.
     fn set_key_error(&mut self, error: kvrpcpb::KeyError);
 
     /// Creates a response that contains only the given key error.
-    fn refused_by(error: txn::KeyError) -> Self {
+    fn from_key_error(error: txn::KeyError) -> Self {
         let mut answer = Self::default();
         answer.set_key_error(crate::kv::txn::convert_txn::key_error(error));
         answer
@@ -248,7 +248,7 @@ pub(crate) trait KeyAnswer: Answer {
 /// Clients abandon the transaction on `UndeterminedResult`, but resend the command on
 /// `StaleCommand`. Resending is safe because transactional commands are idempotent, and the retry
 /// reports the outcome of the first attempt.
-fn repeatable(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
+fn make_retryable(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
     if let Some(unknown) = error.undetermined_result.take() {
         error.message = format!("{} [{}]", unknown.message, Code::Undetermined);
         error.stale_command = Some(errorpb::StaleCommand {});
@@ -258,19 +258,19 @@ fn repeatable(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
 
 /// Implements [`KeyErrorResponse`] for responses with a `region_error` field and one or more key
 /// errors. Any other error is reported as an abort.
-macro_rules! answers_with_key_errors {
-    ($($answer:ident($self:ident, $error:ident) $set:expr;)*) => {$(
-        impl KeyAnswer for kvrpcpb::$answer {
+macro_rules! responses_with_key_errors {
+    ($($response:ident($self:ident, $error:ident) $set:expr;)*) => {$(
+        impl KeyErrorResponse for kvrpcpb::$response {
             fn set_key_error(&mut $self, $error: kvrpcpb::KeyError) {
                 $set
             }
         }
 
-        impl Answer for kvrpcpb::$answer {
+        impl ErrorResponse for kvrpcpb::$response {
             fn set_error(&mut self, error: &Error) {
-                match wire(error) {
-                    Wire::Region(error) => self.region_error = Some(repeatable(error)),
-                    Wire::Text(abort) => {
+                match to_wire(error) {
+                    WireError::Region(error) => self.region_error = Some(make_retryable(error)),
+                    WireError::Text(abort) => {
                         self.set_key_error(kvrpcpb::KeyError { abort, ..Default::default() });
                     }
                 }
@@ -289,7 +289,7 @@ fn only_pair(error: &kvrpcpb::KeyError) -> Vec<kvrpcpb::KvPair> {
     vec![kvrpcpb::KvPair { error: Some(Box::new(error.clone())), ..Default::default() }]
 }
 
-answers_with_key_errors! {
+responses_with_key_errors! {
     GetResponse(self, error) self.error = Some(Box::new(error));
     BatchGetResponse(self, error) {
         self.pairs = only_pair(&error);
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_scheduler_that_is_away_has_writes_repeated() {
+    fn unavailable_scheduler_makes_writes_retryable() {
         let error = Error::KeyModeUnavailable { reason: "no leader".to_owned() };
         let put = kvrpcpb::RawPutResponse::failed(&error);
         assert!(put.region_error.unwrap().server_is_busy.is_some() && put.error.is_empty());
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_outcome_ends_a_raw_write_and_has_a_commit_repeated() {
+    fn undetermined_result_fails_raw_write_but_retries_commit() {
         let error = Error::Region(RegionError::Undetermined { reason: "it stopped".to_owned() });
         let commit = kvrpcpb::CommitResponse::failed(&error);
         let region_error = commit.region_error.clone().unwrap();

@@ -22,17 +22,17 @@ use types::Histogram;
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The first bucket of the fsync latency histogram that counts as slow. It starts at about 500 ms.
-const SLOW: usize = 20;
+const FIRST_SLOW_BUCKET: usize = 20;
 
 /// The lowest (healthy) and highest (slowest) score.
 const SCORES: (u64, u64) = (1, 100);
 
 /// Produces a store's health feedback. Clones share the same state.
 #[derive(Clone, Debug)]
-pub(crate) struct Feedback(Arc<Said>);
+pub(crate) struct Feedback(Arc<FeedbackState>);
 
 #[derive(Debug)]
-struct Said {
+struct FeedbackState {
     /// The sequence number of the last feedback message.
     last: AtomicU64,
     disk: Mutex<Disk>,
@@ -52,15 +52,15 @@ impl Feedback {
     pub(crate) fn new(started_s: u64) -> Feedback {
         let disk = Disk { at: Duration::ZERO, syncs: Histogram::default(), score: SCORES.0 };
         let last = AtomicU64::new(started_s.saturating_mul(1000));
-        Feedback(Arc::new(Said { last, disk: Mutex::new(disk) }))
+        Feedback(Arc::new(FeedbackState { last, disk: Mutex::new(disk) }))
     }
 
     /// Returns the next feedback message for `storage`, updating the score if it is due.
-    pub(crate) fn of(&self, storage: &Storage, now: Duration) -> HealthFeedback {
+    pub(crate) fn report(&self, storage: &Storage, now: Duration) -> HealthFeedback {
         let score = {
             let mut disk = self.0.disk.lock().unwrap_or_else(PoisonError::into_inner);
             if disk.at + INTERVAL <= now {
-                disk.look(now, &storage.statistics());
+                disk.update(now, &storage.statistics());
             }
             disk.score
         };
@@ -73,18 +73,18 @@ impl Feedback {
 }
 
 impl Disk {
-    fn look(&mut self, now: Duration, seen: &Statistics) {
-        let before = std::mem::replace(&mut self.syncs, seen.sync_micros);
+    fn update(&mut self, now: Duration, stats: &Statistics) {
+        let before = std::mem::replace(&mut self.syncs, stats.sync_micros);
         let since = |from: usize| {
             let counts = self.syncs.buckets[from..].iter().zip(&before.buckets[from..]);
             counts.map(|(now, before)| now.saturating_sub(*before)).sum::<u64>()
         };
-        let (all, slow) = (since(0), since(SLOW));
-        let (well, slowest) = SCORES;
+        let (all, slow) = (since(0), since(FIRST_SLOW_BUCKET));
+        let (healthy, slowest) = SCORES;
         let score = match all {
-            0 if 0 < seen.waiting => slowest,
-            0 => well,
-            all => well + (slowest - well) * slow / all,
+            0 if 0 < stats.waiting => slowest,
+            0 => healthy,
+            all => healthy + (slowest - healthy) * slow / all,
         };
         self.score = u64::midpoint(self.score, score);
         self.at = now;
@@ -99,18 +99,18 @@ mod tests {
     /// `None` stands for a write that is waiting on a stalled fsync.
     fn scores(syncs: &[&[Option<u64>]]) -> Vec<u64> {
         let mut disk = Disk { at: Duration::ZERO, syncs: Histogram::default(), score: SCORES.0 };
-        let mut seen = Statistics::default();
+        let mut stats = Statistics::default();
         let seconds = syncs.iter().map(|second| {
-            seen.waiting = second.iter().filter(|sync| sync.is_none()).count() as u64;
-            second.iter().flatten().for_each(|ms| seen.sync_micros.add(ms * 1000));
-            disk.look(disk.at + INTERVAL, &seen);
+            stats.waiting = second.iter().filter(|sync| sync.is_none()).count() as u64;
+            second.iter().flatten().for_each(|ms| stats.sync_micros.add(ms * 1000));
+            disk.update(disk.at + INTERVAL, &stats);
             disk.score
         });
         seconds.collect()
     }
 
     #[test]
-    fn a_store_is_slow_while_its_disk_is() {
+    fn slow_score_follows_fsync_latency() {
         assert_eq!(scores(&[&[], &[Some(2), Some(100)], &[]]), [1, 1, 1]);
         let (slow, stuck) = (scores(&[&[Some(900)][..]; 4]), scores(&[&[None][..]; 4]));
         assert_eq!((&slow, slow[0] < 80, 80 < slow[2]), (&stuck, true, true), "{slow:?}");

@@ -23,7 +23,7 @@ use types::Histogram;
 /// minute.
 const BUCKETS: usize = 27;
 
-type Times = Histogram<BUCKETS>;
+type LatencyHistogram = Histogram<BUCKETS>;
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -53,10 +53,10 @@ impl RpcLatency {
         method: KvMethod,
         request: Pin<&mut F>,
     ) -> F::Output {
-        let began = self.now();
-        let answer = request.await;
-        self.record(method, began, 1);
-        answer
+        let start = self.now();
+        let response = request.await;
+        self.record(method, start, 1);
+        response
     }
 
     /// Returns the current monotonic time, for use as the start time in
@@ -67,17 +67,18 @@ impl RpcLatency {
 
     /// Records the latency of `requests` requests that started at `start` and have just completed
     /// together.
-    pub(crate) fn record(&self, method: KvMethod, began: Duration, requests: u64) {
-        let took = self.now().saturating_sub(began);
+    pub(crate) fn record(&self, method: KvMethod, start: Duration, requests: u64) {
+        let took = self.now().saturating_sub(start);
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let counts = &self.methods[method as usize];
-        counts.buckets[Times::bucket(micros)].fetch_add(requests, Relaxed);
+        counts.buckets[LatencyHistogram::bucket(micros)].fetch_add(requests, Relaxed);
         counts.micros.fetch_add(micros.saturating_mul(requests), Relaxed);
     }
 
-    fn times(&self, method: KvMethod) -> Times {
+    fn histogram(&self, method: KvMethod) -> LatencyHistogram {
         let counts = &self.methods[method as usize];
-        let mut times = Times { sum: counts.micros.load(Relaxed), ..Times::default() };
+        let mut times =
+            LatencyHistogram { sum: counts.micros.load(Relaxed), ..LatencyHistogram::default() };
         for (count, bucket) in counts.buckets.iter().zip(&mut times.buckets) {
             *bucket = count.load(Relaxed);
         }
@@ -90,7 +91,7 @@ impl Collector for RpcLatency {
         let seen: Vec<_> = KvMethod::ALL
             .iter()
             .copied()
-            .map(|method| (format!("{method:?}"), self.times(method)))
+            .map(|method| (format!("{method:?}"), self.histogram(method)))
             .filter(|(_, times)| times.buckets.iter().any(|count| *count > 0))
             .collect();
         metrics::histograms(
@@ -104,7 +105,8 @@ impl Collector for RpcLatency {
         metrics::histograms(
             &mut encoder,
             "tikv_grpc_msg_duration_seconds",
-            "Time the store took to handle a key-value RPC, by type (TiKV-compatible name for tinykv_rpc_seconds)",
+            "Time the store took to handle a key-value RPC, by type (TiKV-compatible name for \
+             tinykv_rpc_seconds)",
             Scale::Micros,
             seen.iter().map(|(method, times)| (vec![("type", method.as_str())], *times)),
         )
@@ -133,14 +135,14 @@ mod tests {
     use rpc::monitoring::metrics::Metrics;
 
     #[test]
-    fn requests_are_counted_by_method_and_time() {
+    fn records_latency_by_method() {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let times = RpcLatency::new(clock.clone());
-        let began = times.now();
+        let start = times.now();
         clock.advance(Duration::from_micros(3));
-        times.record(KvMethod::RawGet, began, 16);
+        times.record(KvMethod::RawGet, start, 16);
         clock.advance(Duration::from_secs(2));
-        times.record(KvMethod::RawPut, began, 1);
+        times.record(KvMethod::RawPut, start, 1);
 
         let text = Metrics::new(vec![Box::new(times)]).encode();
         let lines: Vec<&str> = text.lines().filter(|line| !line.contains('#')).collect();

@@ -31,7 +31,7 @@ use proto::kvrpcpb::{
     RawScanRequest, RawScanResponse, UnsafeDestroyRangeRequest, UnsafeDestroyRangeResponse,
 };
 use rpc::{
-    admission::memory_quota::Held,
+    admission::memory_quota::Reservation,
     auth::{Limits, Redact},
     convert::{context, key_range, pair_to_proto},
 };
@@ -40,10 +40,10 @@ use types::{Bytes, Code, KeyRange, Region, RegionError, RequestContext};
 
 use crate::{
     kv::{
-        errors::Answer,
+        errors::ErrorResponse,
         feedback::Feedback,
         latency::RpcLatency,
-        reads::{Allowed, Reads, turn_for},
+        reads::{ReadBudget, Reads, offload_if_large},
         txn::{guard::GuardState, peers::Channels},
     },
     scheduler_client::{SchedulerClient, unreported::Unreported},
@@ -51,15 +51,15 @@ use crate::{
 };
 
 /// The estimated cost of a point get, in cursor steps.
-pub(crate) const STEPS_OF_GET: usize = 4;
+pub(crate) const GET_STEPS: usize = 4;
 
 /// The key-value service of one store.
 #[derive(Clone, Debug)]
 pub(crate) struct KvService {
     storage: Storage,
-    placement: SchedulerClient,
+    scheduler: SchedulerClient,
     unreported: Unreported,
-    times: RpcLatency,
+    latency: RpcLatency,
     reads: Reads,
     feedback: Feedback,
     detector: Option<DeadlockDetector>,
@@ -94,17 +94,17 @@ impl KvService {
     /// - `feedback` tracks the store's health.
     pub(crate) fn new(
         storage: Storage,
-        placement: SchedulerClient,
+        scheduler: SchedulerClient,
         unreported: Unreported,
-        times: RpcLatency,
+        latency: RpcLatency,
         reads: Reads,
         feedback: Feedback,
     ) -> KvService {
         KvService {
             storage,
-            placement,
+            scheduler,
             unreported,
-            times,
+            latency,
             reads,
             feedback,
             detector: None,
@@ -121,13 +121,13 @@ impl KvService {
 
     /// Returns a copy of the service for a caller with the given `limits`. The gRPC layer
     /// authorizes the keys in a request before it calls the service.
-    pub(crate) fn within(&self, limits: Limits) -> KvService {
+    pub(crate) fn with_limits(&self, limits: Limits) -> KvService {
         KvService { limits: Some(limits), ..self.clone() }
     }
 
     /// Returns the service with the access limits of the caller that sent `request`.
     pub(crate) fn for_caller<Q>(&self, request: &tonic::Request<Q>) -> CallerService<'_> {
-        let limited = Limits::of_request(request).map(|limits| Box::new(self.within(limits)));
+        let limited = Limits::of_request(request).map(|limits| Box::new(self.with_limits(limits)));
         CallerService { shared: self, limited }
     }
 
@@ -153,16 +153,16 @@ impl KvService {
 
     /// Returns true if the caller may access `key`. Used for keys that the request did not list,
     /// which the gRPC layer has not authorized.
-    pub(crate) fn may_touch(&self, key: &[u8]) -> bool {
-        self.limits().and_then(Limits::space).is_none_or(|space| space.has(key))
+    pub(crate) fn may_access(&self, key: &[u8]) -> bool {
+        self.limits().and_then(Limits::scope).is_none_or(|space| space.contains(key))
     }
 
     pub(crate) fn detector(&self) -> Option<&DeadlockDetector> {
         self.detector.as_ref()
     }
 
-    pub(crate) fn placement(&self) -> &SchedulerClient {
-        &self.placement
+    pub(crate) fn scheduler(&self) -> &SchedulerClient {
+        &self.scheduler
     }
 
     pub(crate) fn unreported(&self) -> &Unreported {
@@ -173,8 +173,8 @@ impl KvService {
         &self.storage
     }
 
-    pub(crate) fn times(&self) -> &RpcLatency {
-        &self.times
+    pub(crate) fn latency(&self) -> &RpcLatency {
+        &self.latency
     }
 
     pub(crate) fn reads(&self) -> &Reads {
@@ -183,7 +183,7 @@ impl KvService {
 
     /// Returns the store's current health feedback.
     pub(crate) fn health(&self) -> HealthFeedback {
-        self.feedback.of(&self.storage, self.times.now())
+        self.feedback.report(&self.storage, self.latency.now())
     }
 
     /// Returns a view for a batch of point gets, which share one snapshot and one clock reading.
@@ -203,30 +203,31 @@ impl KvService {
     ) -> Option<RawGetResponse> {
         match view.raw_get(&context(request.context.as_ref()), &request.cf, &request.key) {
             Ok(Some(value)) => {
-                let value = self.hold(value)?;
+                let value = self.charge_memory(value)?;
                 Some(RawGetResponse { value, ..RawGetResponse::default() })
             }
             Ok(None) => Some(RawGetResponse { not_found: true, ..RawGetResponse::default() }),
-            Err(Error::LeaseLapsed | Error::Region(RegionError::EpochNotMatch { .. })) => None,
+            Err(Error::LeaseExpired | Error::Region(RegionError::EpochNotMatch { .. })) => None,
             Err(error) => Some(RawGetResponse::failed(&error)),
         }
     }
 
     pub(crate) async fn raw_get(&self, request: RawGetRequest) -> RawGetResponse {
         let context = context(request.context.as_ref());
-        let got = self.look(&context, |view| view.raw_get(&context, &request.cf, &request.key));
+        let got =
+            self.point_read(&context, |view| view.raw_get(&context, &request.cf, &request.key));
         let got = match got.await {
-            Ok(Some(value)) => match self.hold(value) {
+            Ok(Some(value)) => match self.charge_memory(value) {
                 Some(value) => {
-                    turn_for(value.len()).await;
+                    offload_if_large(value.len()).await;
                     Ok(Some(value))
                 }
                 // The memory quota cannot fit this value right now. Wait for quota and read it
                 // again.
                 None => {
-                    let time = self.time_of(request.context.as_ref());
+                    let timeout = self.timeout_for(request.context.as_ref());
                     let get = move |view: &View| view.raw_get(&context, &request.cf, &request.key);
-                    let got = self.read(&context, time, STEPS_OF_GET, get).await;
+                    let got = self.read(&context, timeout, GET_STEPS, get).await;
                     got.map(|(value, held)| value.map(|value| held.keep(value)))
                 }
             },
@@ -241,9 +242,9 @@ impl KvService {
 
     pub(crate) async fn raw_batch_get(&self, request: RawBatchGetRequest) -> RawBatchGetResponse {
         let context = context(request.context.as_ref());
-        let (time, steps) =
-            (self.time_of(request.context.as_ref()), STEPS_OF_GET * request.keys.len());
-        let pairs = self.read(&context, time, steps, move |view| {
+        let (timeout, steps) =
+            (self.timeout_for(request.context.as_ref()), GET_STEPS * request.keys.len());
+        let pairs = self.read(&context, timeout, steps, move |view| {
             view.raw_batch_get(&context, &request.cf, &request.keys)
         });
         match pairs.await {
@@ -259,7 +260,7 @@ impl KvService {
         let context = context(request.context.as_ref());
         let put =
             self.storage.raw_put(&context, &request.cf, request.key, request.value, request.ttl);
-        done(self.known(pin!(put)).await)
+        write_response(self.await_split_reports(pin!(put)).await)
     }
 
     pub(crate) async fn raw_batch_put(&self, request: RawBatchPutRequest) -> RawBatchPutResponse {
@@ -275,14 +276,27 @@ impl KvService {
             .into_iter()
             .map(|pair| KvPair { key: pair.key, value: pair.value })
             .collect();
-        done(
-            self.known(pin!(self.storage.raw_batch_put(&context, &request.cf, pairs, &ttls))).await,
+        write_response(
+            self.await_split_reports(pin!(self.storage.raw_batch_put(
+                &context,
+                &request.cf,
+                pairs,
+                &ttls
+            )))
+            .await,
         )
     }
 
     pub(crate) async fn raw_delete(&self, request: RawDeleteRequest) -> RawDeleteResponse {
         let context = context(request.context.as_ref());
-        done(self.known(pin!(self.storage.raw_delete(&context, &request.cf, request.key))).await)
+        write_response(
+            self.await_split_reports(pin!(self.storage.raw_delete(
+                &context,
+                &request.cf,
+                request.key
+            )))
+            .await,
+        )
     }
 
     pub(crate) async fn raw_batch_delete(
@@ -290,9 +304,13 @@ impl KvService {
         request: RawBatchDeleteRequest,
     ) -> RawBatchDeleteResponse {
         let context = context(request.context.as_ref());
-        done(
-            self.known(pin!(self.storage.raw_batch_delete(&context, &request.cf, request.keys)))
-                .await,
+        write_response(
+            self.await_split_reports(pin!(self.storage.raw_batch_delete(
+                &context,
+                &request.cf,
+                request.keys
+            )))
+            .await,
         )
     }
 
@@ -300,12 +318,12 @@ impl KvService {
         &self,
         request: RawDeleteRangeRequest,
     ) -> RawDeleteRangeResponse {
-        done(self.known(pin!(self.delete_raw_range(request))).await)
+        write_response(self.await_split_reports(pin!(self.delete_raw_range(request))).await)
     }
 
     pub(crate) async fn raw_scan(&self, request: RawScanRequest) -> RawScanResponse {
         let context = context(request.context.as_ref());
-        let time = self.time_of(request.context.as_ref());
+        let timeout = self.timeout_for(request.context.as_ref());
         let scan = RawScan {
             cf: request.cf,
             start: request.start_key,
@@ -315,7 +333,7 @@ impl KvService {
             reverse: request.reverse,
         };
         let scanned =
-            self.read(&context, time, 0, move |view| view.raw_scan(&context, &scan)).await;
+            self.read(&context, timeout, 0, move |view| view.raw_scan(&context, &scan)).await;
         match scanned {
             Ok(pairs) => {
                 RawScanResponse { kvs: pairs_to_proto(pairs), ..RawScanResponse::default() }
@@ -329,7 +347,7 @@ impl KvService {
         request: RawBatchScanRequest,
     ) -> RawBatchScanResponse {
         let context = context(request.context.as_ref());
-        let (time, steps) = (self.time_of(request.context.as_ref()), request.ranges.len());
+        let (timeout, steps) = (self.timeout_for(request.context.as_ref()), request.ranges.len());
         let scan = RawBatchScan {
             cf: request.cf,
             ranges: request.ranges.into_iter().map(key_range).collect(),
@@ -338,7 +356,7 @@ impl KvService {
             reverse: request.reverse,
         };
         let scanned = self
-            .read(&context, time, steps, move |view| view.raw_batch_scan(&context, &scan))
+            .read(&context, timeout, steps, move |view| view.raw_batch_scan(&context, &scan))
             .await;
         match scanned {
             Ok(pairs) => RawBatchScanResponse {
@@ -354,7 +372,8 @@ impl KvService {
         request: RawGetKeyTtlRequest,
     ) -> RawGetKeyTtlResponse {
         let context = context(request.context.as_ref());
-        let ttl = self.look(&context, |view| view.raw_key_ttl(&context, &request.cf, &request.key));
+        let ttl =
+            self.point_read(&context, |view| view.raw_key_ttl(&context, &request.cf, &request.key));
         match ttl.await {
             Ok(Some(ttl)) => RawGetKeyTtlResponse { ttl, ..RawGetKeyTtlResponse::default() },
             Ok(None) => RawGetKeyTtlResponse { not_found: true, ..RawGetKeyTtlResponse::default() },
@@ -374,7 +393,7 @@ impl KvService {
             new,
             request.ttl,
         );
-        match self.known(pin!(swap)).await {
+        match self.await_split_reports(pin!(swap)).await {
             Ok(swapped) => RawCasResponse {
                 succeed: swapped.succeeded,
                 previous_not_exist: swapped.previous.is_none(),
@@ -391,10 +410,10 @@ impl KvService {
             return RawChecksumResponse::failed(&Error::InvalidRequest(reason));
         }
         let context = context(request.context.as_ref());
-        let (time, steps) = (self.time_of(request.context.as_ref()), request.ranges.len());
+        let (timeout, steps) = (self.timeout_for(request.context.as_ref()), request.ranges.len());
         let ranges: Vec<KeyRange> = request.ranges.into_iter().map(key_range).collect();
         let sum = self
-            .read(&context, time, steps, move |view| view.raw_checksum(&context, &ranges))
+            .read(&context, timeout, steps, move |view| view.raw_checksum(&context, &ranges))
             .await;
         match sum {
             Ok((sum, _)) => RawChecksumResponse {
@@ -428,20 +447,22 @@ impl KvService {
         }
         // The key mode determines which stored keys the bounds refer to, because transactional keys
         // are encoded.
-        if let Err(error) = learn_key_mode(&self.storage, &self.placement).await {
+        if let Err(error) = learn_key_mode(&self.storage, &self.scheduler).await {
             // Clients of this RPC treat a region error as success, so use the `error` field.
             let error = errors::text(&Error::KeyModeUnavailable { reason: error.to_string() });
             return UnsafeDestroyRangeResponse { error, ..Default::default() };
         }
-        done(
-            self.known(pin!(self.storage.unsafe_destroy_range(request.start_key, request.end_key)))
-                .await,
+        write_response(
+            self.await_split_reports(pin!(
+                self.storage.unsafe_destroy_range(request.start_key, request.end_key)
+            ))
+            .await,
         )
     }
 
     /// Awaits `request`. If it fails with `EpochNotMatch`, delays the error until the scheduler
     /// knows the regions that it lists. The caller pins the future, as for [`RpcLatency::timed`].
-    pub(crate) async fn known<T>(
+    pub(crate) async fn await_split_reports<T>(
         &self,
         request: Pin<&mut impl Future<Output = Result<T, Error>>>,
     ) -> Result<T, Error> {
@@ -453,33 +474,33 @@ impl KvService {
     }
 
     /// Returns the timeout for a request: the server's limit, or the client's if that is shorter.
-    pub(crate) fn time_of(&self, context: Option<&kvrpcpb::Context>) -> Duration {
+    pub(crate) fn timeout_for(&self, context: Option<&kvrpcpb::Context>) -> Duration {
         match context.map_or(0, |context| context.max_execution_duration_ms) {
-            0 => self.reads.time_max(),
-            millis => self.reads.time_max().min(Duration::from_millis(millis)),
+            0 => self.reads.timeout(),
+            millis => self.reads.timeout().min(Duration::from_millis(millis)),
         }
     }
 
     /// Charges `value` to the response memory quota until it is dropped. Returns `None` if the
     /// quota cannot fit it right now.
-    pub(crate) fn hold(&self, value: Bytes) -> Option<Bytes> {
-        self.reads.memory().hold(value)
+    pub(crate) fn charge_memory(&self, value: Bytes) -> Option<Bytes> {
+        self.reads.memory().try_charge(value)
     }
 
     /// Runs a point read on a fresh view. If the leader lease has expired, retries it after a
     /// ReadIndex.
-    async fn look<T>(
+    async fn point_read<T>(
         &self,
         context: &RequestContext,
-        look: impl Fn(&View) -> Result<T, Error>,
+        read_fn: impl Fn(&View) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let looked = async {
-            match look(&self.view()?) {
-                Err(Error::LeaseLapsed) => look(&self.storage.view_by_index(context).await?),
+        let attempt = async {
+            match read_fn(&self.view()?) {
+                Err(Error::LeaseExpired) => read_fn(&self.storage.view_by_index(context).await?),
                 result => result,
             }
         };
-        self.known(pin!(looked)).await
+        self.await_split_reports(pin!(attempt)).await
     }
 
     /// Runs a potentially long read that costs at least `steps` cursor steps, using the read pool
@@ -488,43 +509,43 @@ impl KvService {
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         context: &RequestContext,
-        time_max: Duration,
+        timeout: Duration,
         steps: usize,
         read: impl Fn(&View) -> Result<T, Error> + Send + Sync + 'static,
-    ) -> Result<(T, Held), Error> {
+    ) -> Result<(T, Reservation), Error> {
         let read = Arc::new(read);
         let done = async {
-            let (anew, storage) = (Arc::clone(&read), self.storage.clone());
+            let (first_read, storage) = (Arc::clone(&read), self.storage.clone());
             // Take a new snapshot for each attempt. A snapshot held while waiting would keep all
             // concurrent writes in memory.
-            let attempt = move |allowed: &Allowed<'_>| {
-                let view = storage.view()?.metered(allowed.meter);
-                anew(&view)
+            let attempt = move |budget: &ReadBudget<'_>| {
+                let view = storage.view()?.metered(budget.meter);
+                first_read(&view)
             };
-            match self.reads.run(steps, time_max, attempt).await {
-                Err(Error::LeaseLapsed) => {
+            match self.reads.run(steps, timeout, attempt).await {
+                Err(Error::LeaseExpired) => {
                     let view = self.storage.view_by_index(context).await?;
-                    let attempt = move |allowed: &Allowed<'_>| read(&view.metered(allowed.meter));
-                    self.reads.run(steps, time_max, attempt).await
+                    let attempt = move |budget: &ReadBudget<'_>| read(&view.metered(budget.meter));
+                    self.reads.run(steps, timeout, attempt).await
                 }
                 result => result,
             }
         };
-        self.known(pin!(done)).await
+        self.await_split_reports(pin!(done)).await
     }
 
     /// Runs `read_fn` on the MVCC data of a region that this store leads. The read costs at least
     /// `steps` cursor steps, and moves to the read pool if it is long.
-    pub(crate) async fn look_at_records<T: Send + 'static>(
+    pub(crate) async fn read_mvcc<T: Send + 'static>(
         &self,
         context: &RequestContext,
         steps: usize,
-        look: impl Fn(&dyn Snapshot, &Region) -> Result<T, ::txn::Error> + Send + Sync + 'static,
+        read_fn: impl Fn(&dyn Snapshot, &Region) -> Result<T, ::txn::Error> + Send + Sync + 'static,
     ) -> Result<T, Error> {
-        let (storage, of_leader) = (self.storage.clone(), context.for_leader());
-        let read = move |view: &View| storage.txn_look_at(view, &of_leader, &look);
+        let (storage, leader_context) = (self.storage.clone(), context.for_leader());
+        let read = move |view: &View| storage.txn_inspect_view(view, &leader_context, &read_fn);
         let (found, _) =
-            self.read(&context.for_leader(), self.reads.time_max(), steps, read).await?;
+            self.read(&context.for_leader(), self.reads.timeout(), steps, read).await?;
         Ok(found)
     }
 
@@ -535,33 +556,33 @@ impl KvService {
         context: &RequestContext,
         range: KeyRange,
         limit: usize,
-        is_meant: impl Fn(&Lock) -> bool + Send + Sync + 'static,
+        filter: impl Fn(&Lock) -> bool + Send + Sync + 'static,
     ) -> Result<LocksPage, Error> {
-        let look = move |snapshot: &dyn Snapshot, region: &Region| {
+        let scan = move |snapshot: &dyn Snapshot, region: &Region| {
             let range = range.intersect(&storage::user_range(region));
-            ::txn::find_locks(snapshot, &range, &is_meant, limit)
+            ::txn::find_locks(snapshot, &range, &filter, limit)
         };
-        self.look_at_records(context, 0, look).await
+        self.read_mvcc(context, 0, scan).await
     }
 }
 
 /// Converts pairs to protobuf, attaching the memory reservation to the last pair.
-fn pairs_to_proto((pairs, held): (Vec<KvPair>, Held)) -> Vec<kvrpcpb::KvPair> {
+fn pairs_to_proto((pairs, held): (Vec<KvPair>, Reservation)) -> Vec<kvrpcpb::KvPair> {
     let mut pairs: Vec<_> = pairs.into_iter().map(pair_to_proto).collect();
-    held_by(&mut pairs, held);
+    attach_reservation(&mut pairs, held);
     pairs
 }
 
 /// Attaches a response's memory reservation to its last pair, so that the reservation is released
 /// once the pairs have been sent.
-pub(crate) fn held_by(pairs: &mut [kvrpcpb::KvPair], held: Held) {
+pub(crate) fn attach_reservation(pairs: &mut [kvrpcpb::KvPair], held: Reservation) {
     if let Some(last) = pairs.last_mut() {
         last.key = held.keep_with(std::mem::take(&mut last.key));
     }
 }
 
 /// Builds the response to a write that returns no data.
-fn done<A: Answer>(result: Result<(), Error>) -> A {
+fn write_response<A: ErrorResponse>(result: Result<(), Error>) -> A {
     match result {
         Ok(()) => A::default(),
         Err(error) => A::failed(&error),

@@ -15,15 +15,15 @@ use types::{
     limits::{KEY_BYTES_MAX, RETRY_STOPPED_AFTER, SPLIT_REGIONS_MAX},
 };
 
-use super::{KvService, errors::Answer};
+use super::{KvService, errors::ErrorResponse};
 use crate::scheduler_client::{SchedulerError, operators::split_children};
 
 /// The number of keys that a range deletion reads per batch, and the approximate number of changes
 /// per Raft proposal.
-const DELETED_AT_ONCE: usize = 256;
-const CHANGES_AT_ONCE: usize = 2048;
+const DELETE_BATCH_KEYS: usize = 256;
+const PROPOSAL_CHANGES_MAX: usize = 2048;
 /// The cost of finding one batch of keys in all column families, in cursor steps.
-const STEPS_OF_KEYS: usize = 3 * DELETED_AT_ONCE;
+const DELETE_BATCH_STEPS: usize = 3 * DELETE_BATCH_KEYS;
 
 impl KvService {
     /// Deletes the raw keys in a range within the region, one chunk at a time.
@@ -32,21 +32,23 @@ impl KvService {
         request: RawDeleteRangeRequest,
     ) -> Result<(), Error> {
         let context = context(request.context.as_ref());
-        let time = self.time_of(request.context.as_ref());
+        let timeout = self.timeout_for(request.context.as_ref());
         let (mut start, end) = (request.start_key, request.end_key);
         // Validate the whole range first, so that a rejected request deletes nothing.
         self.storage().check_raw_delete_range(&context, &request.cf, &start, &end)?;
-        let cut_from = |from: &Bytes| {
+        let find_chunk_end = |from: &Bytes| {
             let (cf, from, to) = (request.cf.clone(), from.clone(), end.clone());
-            self.read(&context, time, 0, move |view| view.raw_cut(&context, &cf, &from, &to))
+            self.read(&context, timeout, 0, move |view| {
+                view.raw_delete_chunk_end(&context, &cf, &from, &to)
+            })
         };
         let delete = |from, to| self.storage().raw_delete_range(&context, &request.cf, from, to);
-        let mut cut = cut_from(&start).await?.0;
-        while let Some(bound) = cut {
+        let mut chunk_end = find_chunk_end(&start).await?.0;
+        while let Some(bound) = chunk_end {
             // Find the end of the next chunk while this chunk is being written to disk.
-            let (deleted, next) = join(delete(start, bound.clone()), cut_from(&bound)).await;
+            let (deleted, next) = join(delete(start, bound.clone()), find_chunk_end(&bound)).await;
             deleted?;
-            (start, cut) = (bound, next?.0);
+            (start, chunk_end) = (bound, next?.0);
         }
         delete(start, end).await
     }
@@ -57,12 +59,12 @@ impl KvService {
         let context = context(request.context.as_ref());
         let range = KeyRange { start: request.start_key, end: request.end_key };
         let checked = async { self.storage().check_txn_range(&context, &range) };
-        match self.known(pin!(checked)).await {
+        match self.await_split_reports(pin!(checked)).await {
             Ok(()) if request.notify_only => return DeleteRangeResponse::default(),
             Ok(()) => {}
             Err(error) => return DeleteRangeResponse::failed(&error),
         }
-        match self.known(pin!(self.delete_range(&context, range))).await {
+        match self.await_split_reports(pin!(self.delete_range(&context, range))).await {
             Ok(None) => DeleteRangeResponse::default(),
             Ok(Some(error)) => DeleteRangeResponse { error, ..Default::default() },
             Err(error) => DeleteRangeResponse::failed(&error),
@@ -78,21 +80,21 @@ impl KvService {
     ) -> Result<Option<String>, Error> {
         loop {
             let rest = range.clone();
-            let page = self.look_at_records(context, STEPS_OF_KEYS, move |snapshot, region| {
+            let page = self.read_mvcc(context, DELETE_BATCH_STEPS, move |snapshot, region| {
                 let range = rest.intersect(&storage::user_range(region));
-                mvcc::find_keys(snapshot, &range, DELETED_AT_ONCE)
+                mvcc::find_keys(snapshot, &range, DELETE_BATCH_KEYS)
             });
             let mut keys = page.await?;
             let Some(last) = keys.last().cloned() else { return Ok(None) };
             while !keys.is_empty() {
-                let command = DeleteKeys { keys, limit: CHANGES_AT_ONCE };
+                let command = DeleteKeys { keys, limit: PROPOSAL_CHANGES_MAX };
                 keys = match self.storage().txn_write(context, command).await? {
                     Ok(rest) => rest,
                     Err(error) => return Ok(Some(error.to_string())),
                 };
             }
             range.start = [&last[..], b"\0"].concat().into();
-            runtime::aside::turn().await;
+            runtime::offload::enter_heavy().await;
         }
     }
 
@@ -112,12 +114,12 @@ impl KvService {
         if let Some(key) = keys.iter().find(|key| KEY_BYTES_MAX < key.len()) {
             return SplitRegionResponse::failed(&Error::KeyTooLarge { size: key.len() });
         }
-        let keys = match self.may_hold_plain_keys().await {
+        let keys = match self.allows_unencoded_keys().await {
             Ok(true) if request.is_raw_kv => keys,
             Ok(_) => keys.iter().map(|name| key::encode(name)).collect(),
             Err(error) => return SplitRegionResponse::failed(&error),
         };
-        match self.known(pin!(self.split(&context, keys))).await {
+        match self.await_split_reports(pin!(self.split(&context, keys))).await {
             Ok(regions) => {
                 // A client that learns of the new regions may query the scheduler for them, so wait
                 // until they have been reported.
@@ -135,17 +137,17 @@ impl KvService {
 
     /// Returns true if this cluster may store unencoded keys. In any other cluster, clients could
     /// not decode an unencoded region boundary.
-    async fn may_hold_plain_keys(&self) -> Result<bool, Error> {
-        let held = match (self.storage().ident().api, self.storage().key_mode()) {
+    async fn allows_unencoded_keys(&self) -> Result<bool, Error> {
+        let key_mode = match (self.storage().ident().api, self.storage().key_mode()) {
             (ApiMode::V2, _) => return Ok(false),
             // This store has not learned the key mode, but a write to another store may have set
             // it.
             (ApiMode::V1, None) => {
-                self.placement().cluster_state().await.map_err(postponed)?.key_mode
+                self.scheduler().cluster_state().await.map_err(split_busy_error)?.key_mode
             }
-            (_, held) => held,
+            (_, key_mode) => key_mode,
         };
-        Ok(held != Some(KeyMode::Txn))
+        Ok(key_mode != Some(KeyMode::Txn))
     }
 
     async fn split(
@@ -158,15 +160,17 @@ impl KvService {
             return Ok(vec![region]);
         }
         if (SPLIT_REGIONS_MAX as usize) < keys.len() {
-            let reason = format!("too many split keys: at most {SPLIT_REGIONS_MAX} are allowed per request");
+            let reason =
+                format!("too many split keys: at most {SPLIT_REGIONS_MAX} are allowed per request");
             return Err(Error::InvalidRequest(reason));
         }
-        let children = split_children(self.placement(), &region, keys).await.map_err(postponed)?;
+        let children =
+            split_children(self.scheduler(), &region, keys).await.map_err(split_busy_error)?;
         self.storage().split(&region, children).await
     }
 }
 
-fn postponed(error: SchedulerError) -> RegionError {
+fn split_busy_error(error: SchedulerError) -> RegionError {
     let reason = format!("cannot split the region right now: {error}");
     RegionError::ServerIsBusy { reason, retry_after: RETRY_STOPPED_AFTER }
 }

@@ -18,47 +18,47 @@ use std::{
 };
 
 use engine::Meter;
-use rpc::admission::memory_quota::{self, Growth, Held, MemoryQuota};
+use rpc::admission::memory_quota::{self, MemoryQuota, Reservation, SharedReservation};
 use runtime::{
     Clock, Pool,
-    pool::{Outcome, Statistics, Turn},
+    pool::{Outcome, Permit, Statistics},
 };
 use storage::Error;
 use tokio::sync::oneshot;
 use types::{RegionError, limits};
 
 /// The number of cursor steps between checks for cancellation and timeout. This takes about 250 µs.
-const STEPS_AT_ONCE: u64 = 1024;
+const STEPS_PER_CHECK: u64 = 1024;
 
 /// Responses of at least this many bytes are sent from the large-request pool, so that they do not
 /// delay other requests.
-const LARGE_ANSWER: usize = 64 << 10;
+const LARGE_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Schedules the reads of one store. Clones share the pool and the memory quota.
 #[derive(Clone, Debug)]
 pub(crate) struct Reads {
     pool: Pool,
     clock: Arc<dyn Clock>,
-    time_max: Duration,
+    timeout: Duration,
     memory: MemoryQuota,
 }
 
 /// The time and memory budget of one read attempt.
-pub(crate) struct Allowed<'a> {
+pub(crate) struct ReadBudget<'a> {
     /// Counts the read's cursor steps and the bytes that it retains.
     pub(crate) meter: &'a Arc<Meter>,
-    goes_on: &'a dyn Fn() -> bool,
-    growth: &'a Growth,
+    may_continue: &'a dyn Fn() -> bool,
+    growth: &'a SharedReservation,
 }
 
-impl Allowed<'_> {
+impl ReadBudget<'_> {
     /// Checks that the read may continue and grows its memory reservation to a total of `bytes`.
     /// Used for computation that does not go through the meter.
     ///
     /// # Errors
     /// Returns `Interrupted` if the read must stop. The read must propagate this error.
     pub(crate) fn check(&self, bytes: usize) -> Result<(), engine::Error> {
-        if (self.goes_on)() && self.growth.grow(bytes) {
+        if (self.may_continue)() && self.growth.grow(bytes) {
             Ok(())
         } else {
             Err(engine::Error::Interrupted)
@@ -66,42 +66,42 @@ impl Allowed<'_> {
     }
 
     /// Takes the memory reservation of the completed response.
-    pub(crate) fn held(&self) -> Held {
-        self.growth.end()
+    pub(crate) fn held(&self) -> Reservation {
+        self.growth.take()
     }
 }
 
 /// Decides whether a read in the pool may continue.
 #[derive(Clone, Debug)]
-struct Patience {
-    turn: Arc<Turn>,
+struct PoolReadControl {
+    turn: Arc<Permit>,
     client: Weak<()>,
     clock: Arc<dyn Clock>,
-    ends: Duration,
+    deadline: Duration,
 }
 
-impl Patience {
-    fn goes_on(&self) -> bool {
-        !self.is_alone() && !self.is_over() && self.turn.goes_on()
+impl PoolReadControl {
+    fn may_continue(&self) -> bool {
+        !self.is_cancelled() && !self.is_timed_out() && self.turn.may_continue()
     }
 
     /// Returns true if the client is no longer waiting for the response.
-    fn is_alone(&self) -> bool {
+    fn is_cancelled(&self) -> bool {
         self.client.strong_count() == 0
     }
 
-    fn is_over(&self) -> bool {
-        self.ends <= self.clock.monotonic()
+    fn is_timed_out(&self) -> bool {
+        self.deadline <= self.clock.monotonic()
     }
 }
 
 /// The outcome of running a read in the pool.
-enum Ran<T, R> {
+enum PoolOutcome<T, R> {
     /// The read succeeded or failed.
     Done(Result<T, Error>),
     /// The read exceeded its memory reservation. The closure is returned so that it can be
     /// restarted.
-    Lacks(R),
+    OutOfQuota(R),
 }
 
 impl Reads {
@@ -109,15 +109,15 @@ impl Reads {
     pub(crate) fn new(
         pool: Pool,
         clock: Arc<dyn Clock>,
-        time_max: Duration,
+        timeout: Duration,
         memory: MemoryQuota,
     ) -> Reads {
-        Reads { pool, clock, time_max, memory }
+        Reads { pool, clock, timeout, memory }
     }
 
     /// Returns the maximum duration of a read.
-    pub(crate) fn time_max(&self) -> Duration {
-        self.time_max
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
     }
 
     /// Returns the memory quota that all responses share.
@@ -143,40 +143,40 @@ impl Reads {
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         steps: usize,
-        time_max: Duration,
-        mut read: impl FnMut(&Allowed<'_>) -> Result<T, Error> + Send + 'static,
-    ) -> Result<(T, Held), Error> {
+        timeout: Duration,
+        mut read: impl FnMut(&ReadBudget<'_>) -> Result<T, Error> + Send + 'static,
+    ) -> Result<(T, Reservation), Error> {
         let now = self.clock.monotonic();
-        let mut growth = Growth::new(self.memory.begin());
+        let mut growth = SharedReservation::new(self.memory.begin());
         if steps as u64 <= limits::READ_STEPS_INLINE {
-            let ends = now + limits::READ_TIME_INLINE;
-            let meter = Meter::brief(limits::READ_STEPS_INLINE, growth.room());
+            let deadline = now + limits::READ_TIME_INLINE;
+            let meter = Meter::bounded(limits::READ_STEPS_INLINE, growth.grow_fn());
             let done = {
-                let goes_on = || self.clock.monotonic() < ends;
-                read(&Allowed { meter: &meter, goes_on: &goes_on, growth: &growth })
+                let may_continue = || self.clock.monotonic() < deadline;
+                read(&ReadBudget { meter: &meter, may_continue: &may_continue, growth: &growth })
             };
             if !matches!(done, Err(Error::Engine(engine::Error::Interrupted))) {
-                return ended(done, growth.end()).await;
+                return finish_read(done, growth.take()).await;
             }
         }
-        let ends = self.ends_after(time_max);
+        let deadline = self.deadline_after(timeout);
         loop {
-            if let Some(bytes) = growth.lacks() {
+            if let Some(bytes) = growth.denied_bytes() {
                 // Release the reservation before waiting, so that waiting reads cannot block each
                 // other.
-                drop(growth.end());
-                growth = Growth::new(self.room_for(bytes, ends).await?);
+                drop(growth.take());
+                growth = SharedReservation::new(self.wait_for_memory(bytes, deadline).await?);
             }
-            match self.run_in_pool((time_max, ends), &growth, read).await? {
-                Ran::Done(result) => return ended(result, growth.end()).await,
-                Ran::Lacks(again) => read = again,
+            match self.run_in_pool((timeout, deadline), &growth, read).await? {
+                PoolOutcome::Done(result) => return finish_read(result, growth.take()).await,
+                PoolOutcome::OutOfQuota(again) => read = again,
             }
         }
     }
 
     /// Returns the deadline of a read that starts now with the given `timeout`.
-    pub(crate) fn ends_after(&self, time_max: Duration) -> Duration {
-        self.clock.monotonic() + time_max
+    pub(crate) fn deadline_after(&self, timeout: Duration) -> Duration {
+        self.clock.monotonic() + timeout
     }
 
     /// Waits for a new reservation for a response that was abandoned after growing to `bytes` (see
@@ -185,92 +185,107 @@ impl Reads {
     /// # Errors
     /// Returns an error if the deadline passes first, or if the response can never fit in the
     /// quota.
-    pub(crate) async fn room_for(&self, bytes: usize, ends: Duration) -> Result<Held, Error> {
-        let left = ends.saturating_sub(self.clock.monotonic());
+    pub(crate) async fn wait_for_memory(
+        &self,
+        bytes: usize,
+        deadline: Duration,
+    ) -> Result<Reservation, Error> {
+        let left = deadline.saturating_sub(self.clock.monotonic());
         let waited = tokio::time::timeout(left, self.memory.wait(bytes)).await;
         waited.unwrap_or_else(|_| Err(memory_quota::busy()))
     }
 
     async fn run_in_pool<T, R>(
         &self,
-        (time_max, ends): (Duration, Duration),
-        growth: &Growth,
+        (timeout, deadline): (Duration, Duration),
+        growth: &SharedReservation,
         read: R,
-    ) -> Result<Ran<T, R>, Error>
+    ) -> Result<PoolOutcome<T, R>, Error>
     where
         T: Send + 'static,
-        R: FnMut(&Allowed<'_>) -> Result<T, Error> + Send + 'static,
+        R: FnMut(&ReadBudget<'_>) -> Result<T, Error> + Send + 'static,
     {
-        let (answer, answered) = oneshot::channel();
-        let mut begun = Some((read, answer));
+        let (result_tx, result_rx) = oneshot::channel();
+        let mut pending = Some((read, result_tx));
         // Dropped together with this future, which tells the pool that the request was cancelled.
-        let waits = Arc::new(());
-        let (client, clock) = (Arc::downgrade(&waits), Arc::clone(&self.clock));
+        let client_alive = Arc::new(());
+        let (client, clock) = (Arc::downgrade(&client_alive), Arc::clone(&self.clock));
         let growth = growth.clone();
-        let work = move |turn: &Arc<Turn>| {
-            let Some((mut read, answer)) = begun.take() else { return Outcome::Done };
+        let work = move |turn: &Arc<Permit>| {
+            let Some((mut read, result_tx)) = pending.take() else { return Outcome::Done };
             let turn = Arc::clone(turn);
-            let patience =
-                Patience { turn, client: client.clone(), clock: Arc::clone(&clock), ends };
-            let asked = patience.clone();
-            let more = move || if asked.goes_on() { STEPS_AT_ONCE } else { 0 };
-            let meter = Meter::patient(more, growth.room());
-            let goes_on = || patience.goes_on();
-            let ran = match read(&Allowed { meter: &meter, goes_on: &goes_on, growth: &growth }) {
-                Err(Error::Engine(engine::Error::Interrupted)) => match patience.is_over() {
-                    _ if patience.is_alone() => return Outcome::Done,
-                    true => Ran::Done(Err(took_too_long(time_max))),
-                    false if growth.lacks().is_some() => Ran::Lacks(read),
+            let control = PoolReadControl {
+                turn,
+                client: client.clone(),
+                clock: Arc::clone(&clock),
+                deadline,
+            };
+            let meter_control = control.clone();
+            let more = move || if meter_control.may_continue() { STEPS_PER_CHECK } else { 0 };
+            let meter = Meter::refillable(more, growth.grow_fn());
+            let may_continue = || control.may_continue();
+            let outcome = match read(&ReadBudget {
+                meter: &meter,
+                may_continue: &may_continue,
+                growth: &growth,
+            }) {
+                Err(Error::Engine(engine::Error::Interrupted)) => match control.is_timed_out() {
+                    _ if control.is_cancelled() => return Outcome::Done,
+                    true => PoolOutcome::Done(Err(timeout_error(timeout))),
+                    false if growth.denied_bytes().is_some() => PoolOutcome::OutOfQuota(read),
                     false => {
-                        begun = Some((read, answer));
-                        return Outcome::Again;
+                        pending = Some((read, result_tx));
+                        return Outcome::Requeue;
                     }
                 },
-                result => Ran::Done(result),
+                result => PoolOutcome::Done(result),
             };
             // The request may have been cancelled.
-            let _ = answer.send(ran);
+            let _ = result_tx.send(outcome);
             Outcome::Done
         };
         self.pool.run(work).map_err(|full| self.busy(&full.to_string()))?;
-        let ran = answered.await;
-        drop(waits);
-        match ran {
-            Ok(ran) => Ok(ran),
+        let outcome = result_rx.await;
+        drop(client_alive);
+        match outcome {
+            Ok(outcome) => Ok(outcome),
             Err(_) if self.pool.is_stopped() => Err(self.busy("the store is stopping")),
             Err(_) => {
-                let what = "internal error: the read panicked, see the store's log for details";
-                Err(Error::InvalidRequest(what.to_owned()))
+                let message = "internal error: the read panicked, see the store's log for details";
+                Err(Error::InvalidRequest(message.to_owned()))
             }
         }
     }
 
-    fn busy(&self, why: &str) -> Error {
+    fn busy(&self, cause: &str) -> Error {
         let retry_after = if self.pool.is_stopped() {
             limits::RETRY_STOPPED_AFTER
         } else {
             limits::RETRY_READS_AFTER
         };
-        RegionError::ServerIsBusy { reason: format!("read pool: {why}"), retry_after }.into()
+        RegionError::ServerIsBusy { reason: format!("read pool: {cause}"), retry_after }.into()
     }
 }
 
 /// Pairs a read's result with its memory reservation. A large result first moves the task to the
 /// large-request pool, because encoding it is slow.
-async fn ended<T>(result: Result<T, Error>, held: Held) -> Result<(T, Held), Error> {
-    turn_for(held.bytes()).await;
+async fn finish_read<T>(
+    result: Result<T, Error>,
+    held: Reservation,
+) -> Result<(T, Reservation), Error> {
+    offload_if_large(held.bytes()).await;
     result.map(|found| (found, held))
 }
 
 /// Moves the task to the large-request pool if a response of `bytes` bytes counts as large.
-pub(crate) async fn turn_for(bytes: usize) {
-    if LARGE_ANSWER <= bytes {
-        runtime::aside::turn().await;
+pub(crate) async fn offload_if_large(bytes: usize) {
+    if LARGE_RESPONSE_BYTES <= bytes {
+        runtime::offload::enter_heavy().await;
     }
 }
 
-fn took_too_long(time_max: Duration) -> Error {
+fn timeout_error(timeout: Duration) -> Error {
     Error::InvalidRequest(format!(
-        "request took longer than {time_max:?}: request less data at a time"
+        "request took longer than {timeout:?}: request less data at a time"
     ))
 }

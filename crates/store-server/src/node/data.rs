@@ -20,7 +20,7 @@ use types::{Code, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId
 
 use super::{
     disk,
-    fsync::{SyncedFs, Syncs},
+    fsync::{SyncPolicy, SyncedFs},
 };
 use crate::scheduler_client::{ClusterState, SchedulerClient};
 
@@ -47,33 +47,36 @@ impl StoreData {
         config: &Arc<Config>,
         nth: usize,
         process: &Process,
-        placement: &SchedulerClient,
+        scheduler: &SchedulerClient,
         cluster: &ClusterState,
     ) -> Result<StoreData, StartError> {
         let path = store_dir(config, nth);
-        let opened = open_engine(config, process, placement, cluster, path.clone()).await?;
+        let opened = open_engine(config, process, scheduler, cluster, path.clone()).await?;
         let (engine, ident, dir) = opened;
-        let keeps = dir.is_some();
-        let fs: Arc<dyn Fs> = match (keeps, config.storage.sync) {
+        let is_persistent = dir.is_some();
+        let fs: Arc<dyn Fs> = match (is_persistent, config.storage.sync) {
             (false, _) => Arc::new(SimFs::new()),
             (true, SyncMode::Os) => {
-                Arc::new(SyncedFs { fs: process.fs.clone(), syncs: Syncs::None })
+                Arc::new(SyncedFs { fs: process.fs.clone(), policy: SyncPolicy::Skip })
             }
             (true, SyncMode::Always) => match config.raftstore.test_sync_delay {
                 Duration::ZERO => process.fs.clone(),
                 delay => {
-                    tracing::warn!(?delay, "fsyncs are artificially delayed by raftstore.test-sync-delay");
-                    Arc::new(SyncedFs { fs: process.fs.clone(), syncs: Syncs::Late(delay) })
+                    tracing::warn!(
+                        ?delay,
+                        "fsyncs are artificially delayed by raftstore.test-sync-delay"
+                    );
+                    Arc::new(SyncedFs { fs: process.fs.clone(), policy: SyncPolicy::Delay(delay) })
                 }
             },
         };
         let cache_bytes = bytes(config.memory.raft_log());
         // Opening the Raft log reads its contents, which can take seconds on a long-running store.
         let (log, log_writer, snapshots) = blocking(move || {
-            if !keeps {
-                fs.create_dir_all(&path).map_err(|error| io(&path, error))?;
+            if !is_persistent {
+                fs.create_dir_all(&path).map_err(|error| create_dir_error(&path, error))?;
             }
-            let options = if keeps {
+            let options = if is_persistent {
                 raft_log::Options::on_disk(disk::space(&path).0)
             } else {
                 raft_log::Options::in_memory()
@@ -103,13 +106,14 @@ pub(crate) async fn agree_on_api_mode(
     config: &Config,
     nth: usize,
     process: &Process,
-    placement: &SchedulerClient,
+    scheduler: &SchedulerClient,
 ) -> Result<ClusterState, StartError> {
-    let mut cluster = placement.cluster_state().await?;
-    if !config.keeps_nothing() {
+    let mut cluster = scheduler.cluster_state().await?;
+    if !config.is_in_memory() {
         let (fs, path) = (process.fs.clone(), store_dir(config, nth));
-        let found =
-            blocking(move || Ok::<_, StartError>(data_dir::look(&*fs, &path).ok().flatten()));
+        let found = blocking(move || {
+            Ok::<_, StartError>(data_dir::read_identity(&*fs, &path).ok().flatten())
+        });
         if found.await?.is_some_and(|found| found.cluster_id != cluster.cluster_id) {
             // A store from another cluster must not choose this cluster's API mode. The mismatch is
             // reported later, when its directory is opened.
@@ -118,23 +122,25 @@ pub(crate) async fn agree_on_api_mode(
     }
     let wanted = config.storage.api;
     if cluster.is_api_undecided {
-        (cluster.api, cluster.is_api_undecided) = (placement.choose_api_mode(wanted).await?, false);
+        (cluster.api, cluster.is_api_undecided) = (scheduler.choose_api_mode(wanted).await?, false);
     }
     let api = cluster.api;
     if api != wanted && process.api_source != ApiModeSource::Cluster {
         let message = format!(
-            "the cluster was created with storage.api = \"{api}\", but this store is configured with \"{wanted}\""
+            "the cluster was created with storage.api = \"{api}\", but this store is configured \
+             with \"{wanted}\""
         );
         let remedy = format!(
-            "to join this cluster, remove storage.api (or TiKV's storage.api-version and storage.enable-ttl) from the store's \
-             settings; for a {wanted} cluster, start new schedulers with empty data directories and storage.api = \"{wanted}\""
+            "to join this cluster, remove storage.api (or TiKV's storage.api-version and \
+             storage.enable-ttl) from the store's settings; for a {wanted} cluster, start new \
+             schedulers with empty data directories and storage.api = \"{wanted}\""
         );
         return Err(StartError::new(Code::DataDirMismatch, message).with_remedy(remedy));
     }
     Ok(cluster)
 }
 
-fn io(path: &Path, error: std::io::Error) -> raftstore::Error {
+fn create_dir_error(path: &Path, error: std::io::Error) -> raftstore::Error {
     raftstore::Error::Engine(engine::Error::Io {
         operation: "create directory",
         path: path.to_owned(),
@@ -153,12 +159,12 @@ const MEMTABLE_BYTES_MIN: u64 = 1 << 20;
 
 /// Returns the memtable size for a memory budget of `memory_bytes` and a disk of `capacity` bytes.
 /// A capacity of 0 means unknown.
-fn memtable_bytes(in_memory: u64, capacity: u64) -> u64 {
+fn memtable_bytes(memory_bytes: u64, capacity: u64) -> u64 {
     // Each memtable can exist twice: one that is being filled and one that is being flushed.
-    let most = (in_memory / 4).min(MEMTABLE_BYTES_MAX);
+    let limit = (memory_bytes / 4).min(MEMTABLE_BYTES_MAX);
     match capacity / MEMTABLES_PER_DISK {
-        0 => most,
-        share => most.min(share.max(MEMTABLE_BYTES_MIN)),
+        0 => limit,
+        share => limit.min(share.max(MEMTABLE_BYTES_MIN)),
     }
 }
 
@@ -166,7 +172,7 @@ fn memtable_bytes(in_memory: u64, capacity: u64) -> u64 {
 async fn open_engine(
     config: &Arc<Config>,
     process: &Process,
-    placement: &SchedulerClient,
+    scheduler: &SchedulerClient,
     cluster: &ClusterState,
     path: PathBuf,
 ) -> Result<(Arc<dyn Engine>, StoreIdent, Option<DataDir>), StartError> {
@@ -179,7 +185,7 @@ async fn open_engine(
     let options = engine_options(config, capacity);
     if kind == Kind::Memory {
         let engine = engine::open(kind, &path, &options)?;
-        let ident = new_identity(&*engine, placement, cluster).await?;
+        let ident = new_identity(&*engine, scheduler, cluster).await?;
         return Ok((engine, ident, None));
     }
     // Opening the engine replays its WAL, which can take seconds after a crash.
@@ -190,7 +196,7 @@ async fn open_engine(
     })
     .await?;
     if locked.is_new() {
-        let ident = identity_for_new_dir(&*engine, placement, cluster, locked.path()).await?;
+        let ident = identity_for_new_dir(&*engine, scheduler, cluster, locked.path()).await?;
         let owner = Owner::Store { id: ident.store_id, engine: kind };
         // Write the FORMAT file last, because it marks the directory as fully initialized.
         let identity = Identity { cluster_id: ident.cluster_id, api_mode: ident.api, owner };
@@ -204,8 +210,10 @@ async fn open_engine(
     };
     let dir = blocking(move || locked.open(&expected)).await?;
     let Some(found) = identity::load(&*engine)? else {
-        let message =
-            format!("data directory {} is marked as initialized, but its engine is empty", dir.path().display());
+        let message = format!(
+            "data directory {} is marked as initialized, but its engine is empty",
+            dir.path().display()
+        );
         return Err(StartError::new(Code::Corrupt, message));
     };
     Ok((engine, found.ident, Some(dir)))
@@ -216,17 +224,17 @@ async fn open_engine(
 /// scheduler.
 async fn new_identity(
     engine: &dyn Engine,
-    placement: &SchedulerClient,
+    scheduler: &SchedulerClient,
     cluster: &ClusterState,
 ) -> Result<StoreIdent, StartError> {
-    let is_first = !placement.is_bootstrapped().await?;
-    let store_id = StoreId(placement.alloc_id().await?);
+    let is_first = !scheduler.is_bootstrapped().await?;
+    let store_id = StoreId(scheduler.alloc_id().await?);
     let mut regions = Vec::new();
     if is_first {
         for range in identity::bootstrap_ranges(cluster.api) {
-            let id = RegionId(placement.alloc_id().await?);
+            let id = RegionId(scheduler.alloc_id().await?);
             let peer =
-                Peer { id: PeerId(placement.alloc_id().await?), store_id, role: PeerRole::Voter };
+                Peer { id: PeerId(scheduler.alloc_id().await?), store_id, role: PeerRole::Voter };
             regions.push(Region { id, range, epoch: RegionEpoch::FIRST, peers: vec![peer] });
         }
     }
@@ -245,7 +253,7 @@ fn engine_options(config: &Config, capacity: u64) -> engine::Options {
         // The other half of the budget is used by the write buffers.
         memtables_bytes: config.memory.memtables().0 / 2,
         table_bytes: config.memory.table().0,
-        worker_threads: config.memory.merges(),
+        worker_threads: config.memory.compactions(),
         // Buffered writes are lost in a crash, which is safe because they are replayed from the
         // Raft log.
         write_buffer_bytes: memtable_bytes,
@@ -257,7 +265,7 @@ fn engine_options(config: &Config, capacity: u64) -> engine::Options {
 /// Returns the identity of a store whose directory has no FORMAT file.
 async fn identity_for_new_dir(
     engine: &dyn Engine,
-    placement: &SchedulerClient,
+    scheduler: &SchedulerClient,
     cluster: &ClusterState,
     dir: &Path,
 ) -> Result<StoreIdent, StartError> {
@@ -278,7 +286,7 @@ async fn identity_for_new_dir(
             );
             return Err(StartError::new(Code::DataDirMismatch, message));
         }
-        None => new_identity(engine, placement, cluster).await?,
+        None => new_identity(engine, scheduler, cluster).await?,
     })
 }
 
@@ -287,13 +295,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memtables_are_small_on_a_small_disk() {
+    fn memtable_size_shrinks_with_disk_capacity() {
         const MIB: u64 = 1 << 20;
-        let of = |in_memory: u64, disk: u64| memtable_bytes(in_memory * MIB, disk * MIB) / MIB;
-        assert_eq!(of(1024, 0), 32, "unknown disk capacity should not limit the size");
-        assert_eq!(of(1024, 100_000), 32);
-        assert_eq!(of(64, 100_000), 16);
-        assert_eq!(of(1024, 512), 8);
-        assert_eq!(of(1024, 32), 1);
+        let size_mib =
+            |memory_bytes: u64, disk: u64| memtable_bytes(memory_bytes * MIB, disk * MIB) / MIB;
+        assert_eq!(size_mib(1024, 0), 32, "unknown disk capacity should not limit the size");
+        assert_eq!(size_mib(1024, 100_000), 32);
+        assert_eq!(size_mib(64, 100_000), 16);
+        assert_eq!(size_mib(1024, 512), 8);
+        assert_eq!(size_mib(1024, 32), 1);
     }
 }

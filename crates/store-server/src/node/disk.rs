@@ -11,7 +11,7 @@ use std::{
 };
 
 use engine::Engine;
-use raftstore::{shell::LookAtDisk, store::DiskRoom};
+use raftstore::{shell::DiskSpaceFn, store::DiskSpace};
 use types::limits;
 
 pub(crate) use runtime::real::disk_space as space;
@@ -22,33 +22,35 @@ const HEADROOM_MAX: u64 = 4 << 30;
 
 /// The extra free space required before a store resumes accepting writes. This prevents flapping at
 /// a threshold.
-const SLACK: u64 = limits::DISK_RESERVE_BYTES / 8;
+const HYSTERESIS_BYTES: u64 = limits::DISK_RESERVE_BYTES / 8;
 
 /// Returns a callback that checks the free space on the disk that holds `path`. The callback logs
 /// level changes, and asks the engine to reclaim space while space is low. A disk of unknown
 /// capacity is assumed to have enough space.
-pub(crate) fn watched(path: PathBuf, engine: Arc<dyn Engine>) -> LookAtDisk {
-    let last = Mutex::new(DiskRoom::default());
+pub(crate) fn space_checker(path: PathBuf, engine: Arc<dyn Engine>) -> DiskSpaceFn {
+    let last = Mutex::new(DiskSpace::default());
     Arc::new(move || {
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
         let (capacity, available) = space(&path);
         let headroom = headroom(&*engine, available);
         let room = match capacity {
-            0 => DiskRoom::Enough,
-            _ => room(available, headroom, *last),
+            0 => DiskSpace::Sufficient,
+            _ => space_level(available, headroom, *last),
         };
-        if room != DiskRoom::Enough {
-            engine.make_room();
+        if room != DiskSpace::Sufficient {
+            engine.reclaim_space();
         }
         if room != *last {
             let path = path.display();
             match room {
-                DiskRoom::Enough => tracing::info!(%path, available, "disk space recovered, accepting writes"),
-                DiskRoom::Little => tracing::warn!(
+                DiskSpace::Sufficient => {
+                    tracing::info!(%path, available, "disk space recovered, accepting writes")
+                }
+                DiskSpace::Low => tracing::warn!(
                     %path, available, headroom,
                     "disk almost full, accepting only deletions, commits and rollbacks"
                 ),
-                DiskRoom::None => {
+                DiskSpace::None => {
                     tracing::warn!(%path, available, "disk full, rejecting writes")
                 }
             }
@@ -69,17 +71,17 @@ fn headroom(engine: &dyn Engine, available: u64) -> u64 {
 }
 
 /// Returns the disk space level for `available` free bytes, given the previous level.
-fn room(available: u64, headroom: u64, before: DiskRoom) -> DiskRoom {
-    let has = |room: DiskRoom, reserve: u64| {
-        let slack = if before < room { SLACK } else { 0 };
+fn space_level(available: u64, headroom: u64, before: DiskSpace) -> DiskSpace {
+    let has = |room: DiskSpace, reserve: u64| {
+        let slack = if before < room { HYSTERESIS_BYTES } else { 0 };
         reserve + slack <= available
     };
-    if has(DiskRoom::Enough, limits::DISK_RESERVE_BYTES + headroom) {
-        DiskRoom::Enough
-    } else if has(DiskRoom::Little, limits::DISK_LAST_RESERVE_BYTES) {
-        DiskRoom::Little
+    if has(DiskSpace::Sufficient, limits::DISK_RESERVE_BYTES + headroom) {
+        DiskSpace::Sufficient
+    } else if has(DiskSpace::Low, limits::DISK_LAST_RESERVE_BYTES) {
+        DiskSpace::Low
     } else {
-        DiskRoom::None
+        DiskSpace::None
     }
 }
 
@@ -88,18 +90,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_stops_in_two_steps_and_goes_on_a_little_later() {
+    fn space_level_has_two_thresholds_with_hysteresis() {
         const MIB: u64 = 1 << 20;
-        use DiskRoom::{Enough, Little, None};
+        use DiskSpace::{Low, None, Sufficient};
         // The engine's headroom is 100 MiB.
         let free = [300, 164, 163, 171, 172, 163, 24, 23, 31, 32, 171, 0, 300];
         let expected = [
-            Enough, Enough, Little, Little, Enough, Little, Little, None, None, Little, Little,
-            None, Enough,
+            Sufficient, Sufficient, Low, Low, Sufficient, Low, Low, None, None, Low, Low, None,
+            Sufficient,
         ];
-        let mut last = Enough;
+        let mut last = Sufficient;
         for (free, expected) in free.into_iter().zip(expected) {
-            last = room(free * MIB, 100 * MIB, last);
+            last = space_level(free * MIB, 100 * MIB, last);
             assert_eq!(last, expected, "{free} MiB free");
         }
     }

@@ -41,7 +41,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct StoreEvents {
     process: Process,
-    placement: SchedulerClient,
+    scheduler: SchedulerClient,
     runtime: Handle,
     unreported: Unreported,
     /// Limits the number of concurrent region lookups.
@@ -65,24 +65,24 @@ struct Receivers {
 
 impl Events for StoreEvents {
     fn report(&self, report: RegionReport) {
-        self.leadership.hear(&report);
+        self.leadership.on_report(&report);
         if let Some(receivers) = self.receivers.get() {
             receivers.heartbeats.send(report);
         }
     }
 
-    fn leads_no_more(&self, region: RegionId) {
-        self.leadership.ends(region);
+    fn leadership_lost(&self, region: RegionId) {
+        self.leadership.on_leadership_lost(region);
     }
 
-    fn ask_region(&self, region: RegionId) {
+    fn fetch_region(&self, region: RegionId) {
         let Some(receivers) = self.receivers.get() else { return };
         // If too many lookups are in flight, skip this one. The raftstore will ask again.
         let Ok(permit) = Arc::clone(&self.lookups).try_acquire_owned() else { return };
-        let (placement, raft) = (self.placement.clone(), receivers.raft.clone());
+        let (scheduler, raft) = (self.scheduler.clone(), receivers.raft.clone());
         self.runtime.spawn(async move {
-            match placement.region_by_id(region).await {
-                Ok(Some(found)) => raft.region_known(found),
+            match scheduler.region_by_id(region).await {
+                Ok(Some(found)) => raft.region_fetched(found),
                 Ok(None) => {}
                 Err(error) => tracing::debug!(%region, %error, "region lookup failed"),
             }
@@ -96,11 +96,11 @@ impl Events for StoreEvents {
         }
     }
 
-    fn was_split(&self, regions: Vec<Region>) {
+    fn report_split(&self, regions: Vec<Region>) {
         let report = self.unreported.begin(&regions);
-        let placement = self.placement.clone();
+        let scheduler = self.scheduler.clone();
         self.runtime.spawn(async move {
-            if let Err(error) = placement.report_batch_split(&regions).await {
+            if let Err(error) = scheduler.report_batch_split(&regions).await {
                 // The regions' next heartbeats carry the same information.
                 tracing::debug!(%error, "failed to report split to scheduler");
             }
@@ -108,13 +108,13 @@ impl Events for StoreEvents {
         });
     }
 
-    fn resolve(&self, since: u64) {
+    fn scan_locks(&self, since: u64) {
         if let Some(receivers) = self.receivers.get() {
-            receivers.resolver.look(since);
+            receivers.resolver.start_scan(since);
         }
     }
 
-    fn handed_over(&self, gone: usize, stayed: usize) {
+    fn leaders_drained(&self, gone: usize, stayed: usize) {
         self.handed_over.send_replace(Some(Outcome { gone, stayed }));
     }
 
@@ -127,7 +127,7 @@ impl StoreEvents {
     pub(super) fn new(context: &Context<'_>) -> StoreEvents {
         StoreEvents {
             process: context.process.clone(),
-            placement: context.placement.clone(),
+            scheduler: context.scheduler.clone(),
             runtime: Handle::current(),
             unreported: context.unreported.clone(),
             lookups: Arc::new(Semaphore::new(limits::REGION_LOOKUPS_MAX)),
@@ -146,24 +146,24 @@ impl StoreEvents {
         registrar: Registrar,
         tasks: &mut JoinSet<()>,
     ) -> LeaderTransfer {
-        let &Context { config, process, ref placement, .. } = context;
+        let &Context { config, process, ref scheduler, .. } = context;
         let raft = storage.raft().clone();
-        let operators = OperatorRunner::new(placement.clone(), {
+        let operators = OperatorRunner::new(scheduler.clone(), {
             let raft = raft.clone();
             Arc::new(move |region, epoch, kind| raft.admin(region, epoch, kind))
         });
-        let is_leaving = Arc::<AtomicBool>::default();
-        let reporting = reporting(context, storage, &operators, &is_leaving);
-        let (interval, forgotten) = (reporting.store_interval, Arc::clone(&reporting.forgotten));
-        let heartbeats = Heartbeats::start(placement.clone(), reporting, process, tasks);
-        tasks.spawn(registrar.keep_renewing(interval, forgotten, process.clone()));
+        let is_stopping = Arc::<AtomicBool>::default();
+        let reporting = reporting(context, storage, &operators, &is_stopping);
+        let (interval, reregister) = (reporting.store_interval, Arc::clone(&reporting.reregister));
+        let heartbeats = Heartbeats::start(scheduler.clone(), reporting, process, tasks);
+        tasks.spawn(registrar.keep_renewing(interval, reregister, process.clone()));
         let transfer = LeaderTransfer {
             heartbeats: heartbeats.clone(),
-            is_leaving,
+            is_stopping,
             outcome: self.handed_over.subscribe(),
             within: config.server.graceful_shutdown_timeout,
         };
-        let resolver = Resolver::new(storage.clone(), placement.clone(), process.clock.clone());
+        let resolver = Resolver::new(storage.clone(), scheduler.clone(), process.clock.clone());
         let _ =
             self.receivers.set(Receivers { heartbeats, operators, resolver, raft: raft.clone() });
         // Reports sent before this point were dropped, so request them again.
@@ -177,13 +177,13 @@ fn reporting(
     context: &Context<'_>,
     storage: &Storage,
     operators: &OperatorRunner,
-    is_leaving: &Arc<AtomicBool>,
+    is_stopping: &Arc<AtomicBool>,
 ) -> Reporting {
     let Context { config, meta, engine, dir, .. } = context;
     let raft = storage.raft();
     Reporting {
         store: meta.clone(),
-        forgotten: Arc::default(),
+        reregister: Arc::default(),
         seen: {
             let storage = storage.clone();
             Box::new(move || storage.seen())
@@ -196,7 +196,7 @@ fn reporting(
                 storage: storage.clone(),
                 dir: dir.clone(),
                 start_timestamp_s: meta.start_timestamp_s,
-                is_leaving: Arc::clone(is_leaving),
+                is_stopping: Arc::clone(is_stopping),
             };
             Box::new(move || store.report())
         },
@@ -209,9 +209,9 @@ fn reporting(
             let raft = raft.clone();
             Box::new(move || raft.report_all())
         },
-        on_order: {
+        on_step: {
             let operators = operators.clone();
-            Box::new(move |order| operators.carry_out(order))
+            Box::new(move |step| operators.execute(step))
         },
     }
 }
@@ -223,7 +223,7 @@ struct StoreReporter {
     dir: Option<PathBuf>,
     start_timestamp_s: u64,
     /// Set when the store is shutting down.
-    is_leaving: Arc<AtomicBool>,
+    is_stopping: Arc<AtomicBool>,
 }
 
 impl StoreReporter {
@@ -237,7 +237,7 @@ impl StoreReporter {
             used: self.engine.statistics().disk_bytes,
             regions: u32::try_from(self.storage.regions().len()).unwrap_or(u32::MAX),
             start_timestamp_s: self.start_timestamp_s,
-            is_busy: self.is_leaving.load(Ordering::Relaxed),
+            is_busy: self.is_stopping.load(Ordering::Relaxed),
             ..StoreReport::default()
         }
     }

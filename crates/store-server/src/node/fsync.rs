@@ -21,18 +21,18 @@ use runtime::{
 
 /// How an fsync is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Syncs {
+pub(crate) enum SyncPolicy {
     /// Skip the fsync and return immediately.
-    None,
+    Skip,
     /// Perform the fsync, then sleep for this long.
-    Late(Duration),
+    Delay(Duration),
 }
 
-impl Syncs {
+impl SyncPolicy {
     fn sync(self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         match self {
-            Syncs::None => Ok(()),
-            Syncs::Late(delay) => {
+            SyncPolicy::Skip => Ok(()),
+            SyncPolicy::Delay(delay) => {
                 sync()?;
                 #[expect(clippy::disallowed_methods, reason = "the sleep simulates a slow disk")]
                 std::thread::sleep(delay);
@@ -46,7 +46,7 @@ impl Syncs {
 #[derive(Debug)]
 pub(crate) struct SyncedFs {
     pub(crate) fs: Arc<dyn Fs>,
-    pub(crate) syncs: Syncs,
+    pub(crate) policy: SyncPolicy,
 }
 
 impl Fs for SyncedFs {
@@ -55,7 +55,7 @@ impl Fs for SyncedFs {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(SyncedFile { file: self.fs.open(path)?, syncs: self.syncs }))
+        Ok(Arc::new(SyncedFile { file: self.fs.open(path)?, policy: self.policy }))
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
@@ -75,7 +75,7 @@ impl Fs for SyncedFs {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.syncs.sync(|| self.fs.sync_dir(dir))
+        self.policy.sync(|| self.fs.sync_dir(dir))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
@@ -86,7 +86,7 @@ impl Fs for SyncedFs {
 #[derive(Debug)]
 struct SyncedFile {
     file: Arc<dyn File>,
-    syncs: Syncs,
+    policy: SyncPolicy,
 }
 
 impl File for SyncedFile {
@@ -107,7 +107,7 @@ impl File for SyncedFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.syncs.sync(|| self.file.sync())
+        self.policy.sync(|| self.file.sync())
     }
 }
 
@@ -118,22 +118,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_sync_is_a_sync_and_takes_its_time() {
+    fn delay_applies_to_file_and_directory_fsyncs() {
         let disk = SimFs::new();
         let (dir, path) = (Path::new("/d"), Path::new("/d/f"));
         disk.create_dir_all(dir).unwrap();
         let clock = RealClock::new();
-        for (syncs, delay) in [
-            (Syncs::None, Duration::ZERO),
-            (Syncs::Late(Duration::from_millis(20)), Duration::from_millis(40)),
+        for (policy, delay) in [
+            (SyncPolicy::Skip, Duration::ZERO),
+            (SyncPolicy::Delay(Duration::from_millis(20)), Duration::from_millis(40)),
         ] {
-            let fs = SyncedFs { fs: Arc::new(disk.clone()), syncs };
-            let began = clock.monotonic();
+            let fs = SyncedFs { fs: Arc::new(disk.clone()), policy };
+            let start = clock.monotonic();
             let file = fs.open(path).unwrap();
             file.write_all_at(b"x", 0).unwrap();
             file.sync().unwrap();
             fs.sync_dir(dir).unwrap();
-            assert!(delay <= clock.monotonic() - began);
+            assert!(delay <= clock.monotonic() - start);
         }
     }
 }

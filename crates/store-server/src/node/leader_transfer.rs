@@ -33,7 +33,7 @@ pub(crate) struct Outcome {
 pub(crate) struct LeaderTransfer {
     /// Used to report the store as busy once `is_stopping` is set.
     pub(crate) heartbeats: Heartbeats,
-    pub(crate) is_leaving: Arc<AtomicBool>,
+    pub(crate) is_stopping: Arc<AtomicBool>,
     /// Receives the outcome from the raftstore when it has finished.
     pub(crate) outcome: watch::Receiver<Option<Outcome>>,
     /// The maximum time to wait for the transfers.
@@ -46,25 +46,25 @@ impl LeaderTransfer {
     /// any other store.
     pub(crate) async fn run(&self, raft: &RaftHandle, stopping: Vec<StoreId>) {
         let views = raft.views().all();
-        let led = views.iter().filter(|view| view.leads());
+        let led = views.iter().filter(|view| view.is_leader());
         let is_elsewhere = |peer: &types::Peer| !stopping.contains(&peer.store_id);
         let regions = led.filter(|view| view.region.peers.iter().any(is_elsewhere)).count();
         if regions == 0 || self.within.is_zero() {
             return;
         }
         tracing::info!(regions, "transferring leaders before shutdown");
-        self.is_leaving.store(true, Ordering::Relaxed);
+        self.is_stopping.store(true, Ordering::Relaxed);
         self.heartbeats.report_store();
-        raft.hand_over(stopping);
+        raft.transfer_leaders(stopping);
         let mut outcome = self.outcome.clone();
-        let said = tokio::time::timeout(self.within, outcome.wait_for(Option::is_some)).await;
-        match said.ok().and_then(Result::ok).and_then(|outcome| *outcome) {
+        let result = tokio::time::timeout(self.within, outcome.wait_for(Option::is_some)).await;
+        match result.ok().and_then(Result::ok).and_then(|outcome| *outcome) {
             Some(Outcome { gone, stayed: 0 }) => tracing::info!(gone, "transferred all leaders"),
             Some(Outcome { gone, stayed }) => {
                 tracing::warn!(gone, stayed, "some leaders had no transfer target");
             }
             None => {
-                let led = raft.views().all().iter().filter(|view| view.leads()).count();
+                let led = raft.views().all().iter().filter(|view| view.is_leader()).count();
                 let within = self.within;
                 tracing::warn!(regions, stayed = led, ?within, "leader transfer timed out");
             }

@@ -15,7 +15,7 @@ use runtime::Clock;
 use types::{RegionId, StoreId};
 
 /// The maximum number of gains, and of losses, that are logged individually per [`PERIOD`].
-const NAMED: usize = 16;
+const LOGGED_PER_PERIOD: usize = 16;
 
 /// The length of a rate limit period.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -25,20 +25,20 @@ const PERIOD: Duration = Duration::from_secs(1);
 pub(crate) struct Leadership {
     store: u64,
     clock: Arc<dyn Clock>,
-    known: Mutex<Known>,
+    state: Mutex<LeaderState>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct LeaderState {
     /// The term of each region that this store currently leads.
     terms: HashMap<RegionId, u64>,
-    begun: Changes,
-    ended: Changes,
+    gained: RateLimiter,
+    lost: RateLimiter,
 }
 
 /// The rate limiter for one kind of change.
 #[derive(Debug, Default)]
-struct Changes {
+struct RateLimiter {
     /// The start of the current period. `count` is the number of changes since then.
     since: Duration,
     count: usize,
@@ -46,74 +46,82 @@ struct Changes {
 
 /// What to log for a change.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Said {
+struct LogDecision {
     /// The number of changes in the previous period that were not logged individually.
-    unnamed: usize,
+    suppressed: usize,
     /// Whether to log this change individually.
-    is_named: bool,
+    should_log: bool,
 }
 
 impl Leadership {
     pub(crate) fn new(StoreId(store): StoreId, clock: Arc<dyn Clock>) -> Leadership {
-        Leadership { store, clock, known: Mutex::default() }
+        Leadership { store, clock, state: Mutex::default() }
     }
 
     /// Handles a report from a region that this store leads.
-    pub(crate) fn hear(&self, report: &RegionReport) {
+    pub(crate) fn on_report(&self, report: &RegionReport) {
         let (store, region, term) = (self.store, report.region.id, report.term);
-        let said = self.note(|known, now| known.begins(region, term, now));
-        if said.unnamed > 0 {
-            tracing::info!(store, regions = said.unnamed, "became leader of more regions (log rate limited)");
+        let decision = self.update(|state, now| state.gain(region, term, now));
+        if decision.suppressed > 0 {
+            tracing::info!(
+                store,
+                regions = decision.suppressed,
+                "became leader of more regions (log rate limited)"
+            );
         }
-        if said.is_named {
+        if decision.should_log {
             tracing::info!(store, region = region.0, term, "became region leader");
         }
     }
 
     /// Handles the loss of a region's leadership.
-    pub(crate) fn ends(&self, region: RegionId) {
+    pub(crate) fn on_leadership_lost(&self, region: RegionId) {
         let store = self.store;
-        let said = self.note(|known, now| known.ends(region, now));
-        if said.unnamed > 0 {
-            tracing::info!(store, regions = said.unnamed, "lost leadership of more regions (log rate limited)");
+        let decision = self.update(|state, now| state.lose(region, now));
+        if decision.suppressed > 0 {
+            tracing::info!(
+                store,
+                regions = decision.suppressed,
+                "lost leadership of more regions (log rate limited)"
+            );
         }
-        if said.is_named {
+        if decision.should_log {
             tracing::info!(store, region = region.0, "lost region leadership");
         }
     }
 
-    fn note(&self, note: impl FnOnce(&mut Known, Duration) -> Said) -> Said {
+    fn update(&self, note: impl FnOnce(&mut LeaderState, Duration) -> LogDecision) -> LogDecision {
         let now = self.clock.monotonic();
-        note(&mut self.known.lock().unwrap_or_else(PoisonError::into_inner), now)
+        note(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner), now)
     }
 }
 
-impl Known {
-    fn begins(&mut self, region: RegionId, term: u64, now: Duration) -> Said {
+impl LeaderState {
+    fn gain(&mut self, region: RegionId, term: u64, now: Duration) -> LogDecision {
         let is_new = self.terms.insert(region, term) != Some(term);
-        self.begun.hear(is_new, now)
+        self.gained.record(is_new, now)
     }
 
-    fn ends(&mut self, region: RegionId, now: Duration) -> Said {
+    fn lose(&mut self, region: RegionId, now: Duration) -> LogDecision {
         // Skip a region that was led too briefly to send a report, because its gain was never
         // logged.
-        let was_said = self.terms.remove(&region).is_some();
-        self.ended.hear(was_said, now)
+        let was_tracked = self.terms.remove(&region).is_some();
+        self.lost.record(was_tracked, now)
     }
 }
 
-impl Changes {
-    fn hear(&mut self, is_one: bool, now: Duration) -> Said {
-        let mut said = Said::default();
+impl RateLimiter {
+    fn record(&mut self, is_change: bool, now: Duration) -> LogDecision {
+        let mut decision = LogDecision::default();
         if PERIOD <= now.saturating_sub(self.since) {
-            said.unnamed = self.count.saturating_sub(NAMED);
+            decision.suppressed = self.count.saturating_sub(LOGGED_PER_PERIOD);
             (self.since, self.count) = (now, 0);
         }
-        if is_one {
+        if is_change {
             self.count += 1;
-            said.is_named = self.count <= NAMED;
+            decision.should_log = self.count <= LOGGED_PER_PERIOD;
         }
-        said
+        decision
     }
 }
 
@@ -122,27 +130,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_said_once_and_many_are_counted() {
-        let mut known = Known::default();
-        let mut hear = |region, term, seconds| {
-            let said = known.begins(RegionId(region), term, Duration::from_secs(seconds));
-            (said.unnamed, said.is_named)
+    fn logs_each_gain_once_with_rate_limit() {
+        let mut state = LeaderState::default();
+        let mut report = |region, term, seconds| {
+            let decision = state.gain(RegionId(region), term, Duration::from_secs(seconds));
+            (decision.suppressed, decision.should_log)
         };
-        assert_eq!(hear(1, 6, 10), (0, true));
-        assert_eq!(hear(1, 6, 20), (0, false), "a repeated report in the same term is not a change");
-        assert_eq!(hear(1, 8, 30), (0, true), "a new term counts as a new leadership");
-        let named = (100..1100).filter(|region| hear(*region, 6, 40).1).count();
-        assert_eq!(named, NAMED);
-        assert_eq!(hear(1, 8, 41), (1000 - NAMED, false));
-        assert_eq!(hear(1, 8, 42), (0, false));
+        assert_eq!(report(1, 6, 10), (0, true));
+        assert_eq!(
+            report(1, 6, 20),
+            (0, false),
+            "a repeated report in the same term is not a change"
+        );
+        assert_eq!(report(1, 8, 30), (0, true), "a new term counts as a new leadership");
+        let logged = (100..1100).filter(|region| report(*region, 6, 40).1).count();
+        assert_eq!(logged, LOGGED_PER_PERIOD);
+        assert_eq!(report(1, 8, 41), (1000 - LOGGED_PER_PERIOD, false));
+        assert_eq!(report(1, 8, 42), (0, false));
     }
 
     #[test]
-    fn an_end_is_said_of_what_was_said_to_begin() {
-        let (mut known, now) = (Known::default(), Duration::from_secs(10));
-        assert!(known.begins(RegionId(1), 6, now).is_named);
-        assert!(known.ends(RegionId(1), now).is_named);
-        assert!(!known.ends(RegionId(1), now).is_named);
-        assert!(known.begins(RegionId(1), 6, now).is_named, "regaining leadership should be logged");
+    fn logs_loss_only_after_a_gain() {
+        let (mut state, now) = (LeaderState::default(), Duration::from_secs(10));
+        assert!(state.gain(RegionId(1), 6, now).should_log);
+        assert!(state.lose(RegionId(1), now).should_log);
+        assert!(!state.lose(RegionId(1), now).should_log);
+        assert!(
+            state.gain(RegionId(1), 6, now).should_log,
+            "regaining leadership should be logged"
+        );
     }
 }

@@ -28,11 +28,12 @@ impl Collector for StoreHealth {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let kind = |name: &str| vec![("type", name.to_owned())];
         let views = self.storage.raft().views().all();
-        let leaders = views.iter().filter(|view| view.leads()).count();
+        let leaders = views.iter().filter(|view| view.is_leader()).count();
         gauges(
             &mut encoder,
             "tikv_raftstore_region_count",
-            "Number of regions with a peer on this store (type=region) and with their leader on this store (type=leader)",
+            "Number of regions with a peer on this store (type=region) and with their leader on \
+             this store (type=leader)",
             [(kind("region"), views.len() as f64), (kind("leader"), leaders as f64)],
         )?;
         let leaderless = views.iter().filter(|view| view.leader.is_none()).count();
@@ -42,16 +43,17 @@ impl Collector for StoreHealth {
             "Number of peers on this store that do not know their region's leader",
             [(Vec::new(), leaderless as f64)],
         )?;
-        let of_engine = |name: &str| vec![("db", "kv".to_owned()), ("type", name.to_owned())];
+        let engine_labels = |name: &str| vec![("db", "kv".to_owned()), ("type", name.to_owned())];
         let engine::Statistics { disk_bytes, stalls, .. } = self.engine.statistics();
         let average = stalls.total.as_micros() as f64 / stalls.count.max(1) as f64;
         gauges(
             &mut encoder,
             "tikv_engine_write_stall",
-            "Average and maximum duration of engine write stalls since the store started, in microseconds",
+            "Average and maximum duration of engine write stalls since the store started, in \
+             microseconds",
             [
-                (of_engine("write_stall_average"), average),
-                (of_engine("write_stall_max"), stalls.longest.as_micros() as f64),
+                (engine_labels("write_stall_average"), average),
+                (engine_labels("write_stall_max"), stalls.longest.as_micros() as f64),
             ],
         )?;
         // Export a gauge, because a counter would get a `_total` suffix that TiKV's name does not
@@ -67,7 +69,7 @@ impl Collector for StoreHealth {
             &mut encoder,
             "tikv_engine_size_bytes",
             "Size of the engine's files across all column families, in bytes",
-            [(of_engine("all"), used)],
+            [(engine_labels("all"), used)],
         )?;
         let space = |dir: &PathBuf| disk::space_for_data(dir, &*self.engine);
         let (capacity, available) = self.dir.as_ref().map_or((0, 0), space);
@@ -116,7 +118,12 @@ impl Collector for StoreMetrics {
             "Write groups persisted to the Raft log, each with one fsync",
             storage.groups,
         )?;
-        counter(e, "tinykv_storage_commands", "Write commands submitted to Raft", storage.commands)?;
+        counter(
+            e,
+            "tinykv_storage_commands",
+            "Write commands submitted to Raft",
+            storage.commands,
+        )?;
         counter(
             e,
             "tinykv_storage_written_bytes",
@@ -162,8 +169,20 @@ fn encode_engine(e: &mut DescriptorEncoder<'_>, engine: &dyn Engine) -> fmt::Res
     let (disk, memory, cache) =
         (engine.disk_bytes as f64, engine.memory_bytes as f64, engine.cache_bytes as f64);
     gauge(e, "tinykv_engine_disk_bytes", "Size of the engine's files, in bytes", None, disk)?;
-    gauge(e, "tinykv_engine_memtable_bytes", "Size of the engine's memtables, in bytes", None, memory)?;
-    gauge(e, "tinykv_engine_cache_bytes", "Size of the engine's block cache contents, in bytes", None, cache)
+    gauge(
+        e,
+        "tinykv_engine_memtable_bytes",
+        "Size of the engine's memtables, in bytes",
+        None,
+        memory,
+    )?;
+    gauge(
+        e,
+        "tinykv_engine_cache_bytes",
+        "Size of the engine's block cache contents, in bytes",
+        None,
+        cache,
+    )
 }
 
 /// Exports the metrics of the read pool and the response memory quota.
@@ -188,7 +207,13 @@ impl Collector for ReadMetrics {
             None,
             pool.threads as f64,
         )?;
-        gauge(e, "tinykv_read_pool_waiting", "Reads that are queued in the read pool", None, pool.waiting as f64)?;
+        gauge(
+            e,
+            "tinykv_read_pool_waiting",
+            "Reads that are queued in the read pool",
+            None,
+            pool.waiting as f64,
+        )?;
         histograms(
             e,
             "tinykv_read_pool_wait_seconds",
@@ -200,16 +225,22 @@ impl Collector for ReadMetrics {
             e,
             "tinykv_read_pool_put_back",
             "Long reads that were restarted because the read pool was running too many long reads",
-            pool.put_back,
+            pool.requeued,
         )?;
         counter(
             e,
             "tinykv_read_pool_refused",
             "Reads rejected because the read pool's queue was full",
-            pool.refused,
+            pool.rejected,
         )?;
         let held = self.0.memory().held() as f64;
-        gauge(e, "tinykv_coprocessor_memory_bytes", "Memory reserved for read and coprocessor responses, in bytes", None, held)
+        gauge(
+            e,
+            "tinykv_coprocessor_memory_bytes",
+            "Memory reserved for read and coprocessor responses, in bytes",
+            None,
+            held,
+        )
     }
 }
 
@@ -238,22 +269,62 @@ impl TransportMetrics {
             "Outgoing Raft messages dropped because they were invalid, which indicates a bug",
         ),
         (Counter::Received, "messages_received", "Raft messages received from other stores"),
-        (Counter::ReceivedBatches, "batches_received", "Raft message batches received from other stores"),
-        (Counter::ReceivedBytes, "bytes_received", "Bytes of Raft message batches received from other stores"),
+        (
+            Counter::ReceivedBatches,
+            "batches_received",
+            "Raft message batches received from other stores",
+        ),
+        (
+            Counter::ReceivedBytes,
+            "bytes_received",
+            "Bytes of Raft message batches received from other stores",
+        ),
         (
             Counter::ReceivedDropped,
             "messages_received_dropped",
             "Incoming Raft messages dropped because this store's message queue was full",
         ),
-        (Counter::Damaged, "damaged", "Raft message batches and snapshot parts received with a checksum mismatch"),
-        (Counter::Refused, "streams_refused", "Incoming Raft and snapshot streams that this store rejected"),
-        (Counter::Disconnects, "disconnects", "Raft streams to other stores that disconnected or failed to connect"),
+        (
+            Counter::Corrupt,
+            "damaged",
+            "Raft message batches and snapshot parts received with a checksum mismatch",
+        ),
+        (
+            Counter::Rejected,
+            "streams_refused",
+            "Incoming Raft and snapshot streams that this store rejected",
+        ),
+        (
+            Counter::Disconnects,
+            "disconnects",
+            "Raft streams to other stores that disconnected or failed to connect",
+        ),
         (Counter::SnapshotsSent, "snapshots_sent", "Snapshots successfully sent to other stores"),
-        (Counter::SnapshotsNotSent, "snapshots_not_sent", "Snapshots that this store failed to send"),
-        (Counter::SnapshotBytesSent, "snapshot_bytes_sent", "Bytes of snapshot data sent to other stores, including failed transfers"),
-        (Counter::SnapshotsReceived, "snapshots_received", "Snapshots successfully received from other stores"),
-        (Counter::SnapshotsNotReceived, "snapshots_not_received", "Incoming snapshots that failed or were rejected"),
-        (Counter::SnapshotBytesReceived, "snapshot_bytes_received", "Bytes of snapshot data received from other stores, including failed transfers"),
+        (
+            Counter::SnapshotsNotSent,
+            "snapshots_not_sent",
+            "Snapshots that this store failed to send",
+        ),
+        (
+            Counter::SnapshotBytesSent,
+            "snapshot_bytes_sent",
+            "Bytes of snapshot data sent to other stores, including failed transfers",
+        ),
+        (
+            Counter::SnapshotsReceived,
+            "snapshots_received",
+            "Snapshots successfully received from other stores",
+        ),
+        (
+            Counter::SnapshotsNotReceived,
+            "snapshots_not_received",
+            "Incoming snapshots that failed or were rejected",
+        ),
+        (
+            Counter::SnapshotBytesReceived,
+            "snapshot_bytes_received",
+            "Bytes of snapshot data received from other stores, including failed transfers",
+        ),
     ];
 }
 

@@ -16,7 +16,7 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use config::{Config, StartError, as_configured, bytes, reachable_address};
 use engine::{Engine, data_dir::DataDir};
-use raftstore::{Lease, shell::Events, store::DiskRoom};
+use raftstore::{Lease, shell::Events, store::DiskSpace};
 use rpc::{
     net::listen::{self, Protocol, bind_when_available, local_addr},
     process::{Process, blocking},
@@ -43,8 +43,8 @@ use crate::{
 
 /// How long startup waits for the store to lead its single-replica regions before it reports ready
 /// anyway, and the maximum number of regions that it waits for.
-const LED_WITHIN: Duration = Duration::from_secs(3);
-const LED_REGIONS: usize = 16;
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+const LEADER_WAIT_REGIONS: usize = 16;
 
 /// A running store.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl StoreNode {
         config: &Arc<Config>,
         nth: usize,
         process: &Process,
-        placement: SchedulerClient,
+        scheduler: SchedulerClient,
         tasks: &mut JoinSet<()>,
     ) -> Result<StoreNode, StartError> {
         let listener = bind_when_available(&config.server.addr).await?;
@@ -75,10 +75,10 @@ impl StoreNode {
         let addr = local_addr(listener.as_ref())?;
         let status_addr = local_addr(status_listener.as_ref())?;
 
-        let cluster = agree_on_api_mode(config, nth, process, &placement).await?;
+        let cluster = agree_on_api_mode(config, nth, process, &scheduler).await?;
         let config = &adopt_api_mode(config, process, cluster.api);
         let start_timestamp_s = process.clock.wall().as_secs();
-        let data = StoreData::open(config, nth, process, &placement, &cluster).await?;
+        let data = StoreData::open(config, nth, process, &scheduler, &cluster).await?;
         let (cluster_id, store_id) = (data.ident.cluster_id, data.ident.store_id);
         let meta = store_meta(config, store_id, addr, status_addr, start_timestamp_s).await;
 
@@ -90,11 +90,11 @@ impl StoreNode {
             tasks.spawn(listen::serve(listener, Protocol::Http2, gate.clone(), process.acceptor()));
         }
         let registrar =
-            Registrar::register(&placement, &meta, &data.engine, &data.log, &cluster, start)
+            Registrar::register(&scheduler, &meta, &data.engine, &data.log, &cluster, start)
                 .await?;
         let level = registrar.level();
         let options = transport::Options::for_memory(bytes(config.memory.messages()));
-        let (incarnation, addresses) = (registrar.incarnation(), Arc::new(placement.clone()));
+        let (incarnation, addresses) = (registrar.incarnation(), Arc::new(scheduler.clone()));
         let (transport, transport_service) = StoreTransport::new(
             cluster_id,
             store_id,
@@ -106,12 +106,12 @@ impl StoreNode {
 
         let (engine, unreported) = (Arc::clone(&data.engine), Unreported::default());
         let dir = data.dir.as_ref().map(|dir| dir.path().to_owned());
-        let context = Context { config, process, placement, meta, engine, dir, unreported };
+        let context = Context { config, process, scheduler, meta, engine, dir, unreported };
         let events = Arc::new(StoreEvents::new(&context));
         let (storage, _data_dir) = context.open_storage(data, &transport, &events).await?;
         let leader_transfer = events.connect(&context, &storage, registrar, tasks);
-        let led = until_led(storage.raft(), &context.placement, store_id);
-        if tokio::time::timeout(LED_WITHIN, led).await.is_err() {
+        let elected = wait_for_leaders(storage.raft(), &context.scheduler, store_id);
+        if tokio::time::timeout(LEADER_WAIT_TIMEOUT, elected).await.is_err() {
             tracing::warn!("timed out waiting for the store's regions to elect a leader");
         }
 
@@ -161,7 +161,7 @@ impl StoreNode {
 
     /// Transfers this store's leaders to other stores, while continuing to serve requests.
     /// `stopping` lists the stores of this process, which are not used as targets.
-    pub async fn hand_over(&self, stopping: Vec<StoreId>) {
+    pub async fn transfer_leaders(&self, stopping: Vec<StoreId>) {
         self.leader_transfer.run(self.storage.raft(), stopping).await;
     }
 
@@ -180,13 +180,13 @@ impl StoreNode {
 
 /// Waits until this store leads the regions that have no replica on any other store, and the
 /// scheduler knows about it. Clients can then use these regions as soon as the store reports ready.
-async fn until_led(raft: &RaftHandle, placement: &SchedulerClient, own: StoreId) {
+async fn wait_for_leaders(raft: &RaftHandle, scheduler: &SchedulerClient, store_id: StoreId) {
     let mut views = raft.views().all();
-    views.retain(|view| view.region.peers.iter().all(|peer| peer.store_id == own));
-    for view in views.iter().take(LED_REGIONS) {
+    views.retain(|view| view.region.peers.iter().all(|peer| peer.store_id == store_id));
+    for view in views.iter().take(LEADER_WAIT_REGIONS) {
         let id = view.region.id;
         while raft.views().find(id).is_some_and(|view| view.lease == Lease::None)
-            || matches!(placement.knows_leader(id).await, Ok(false))
+            || matches!(scheduler.knows_leader(id).await, Ok(false))
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -197,7 +197,7 @@ async fn until_led(raft: &RaftHandle, placement: &SchedulerClient, own: StoreId)
 struct Context<'a> {
     config: &'a Arc<Config>,
     process: &'a Process,
-    placement: SchedulerClient,
+    scheduler: SchedulerClient,
     meta: StoreMeta,
     engine: Arc<dyn Engine>,
     /// The data directory, or `None` for an in-memory store.
@@ -224,14 +224,14 @@ impl Context<'_> {
             transport: Arc::clone(transport) as Arc<dyn raftstore::shell::Transport>,
             events: Arc::clone(events) as Arc<dyn Events>,
             rng: Rng::from_entropy(),
-            disk_room: match &dir {
-                Some(dir) => disk::watched(dir.path().to_owned(), Arc::clone(&engine)),
-                None => Arc::new(DiskRoom::default),
+            disk_space: match &dir {
+                Some(dir) => disk::space_checker(dir.path().to_owned(), Arc::clone(&engine)),
+                None => Arc::new(DiskSpace::default),
             },
         };
         let options = StorageOptions {
-            latch: Some(Arc::new(self.placement.clone())),
-            timestamps: Some(Arc::new(self.placement.clone())),
+            key_mode_pinner: Some(Arc::new(self.scheduler.clone())),
+            timestamps: Some(Arc::new(self.scheduler.clone())),
         };
         let clock = self.process.clock.clone();
         let storage = blocking(move || Storage::open(engine, clock, replication, options)).await?;
@@ -240,9 +240,9 @@ impl Context<'_> {
     }
 
     fn spawn_workers(&self, storage: &Storage, level: ClusterLevel, tasks: &mut JoinSet<()>) {
-        let &Context { config, process, ref placement, .. } = self;
+        let &Context { config, process, ref scheduler, .. } = self;
         let interval = config.gc.poll_safe_point_interval;
-        tasks.spawn(mvcc_gc::run(storage.clone(), placement.clone(), interval, process.clone()));
+        tasks.spawn(mvcc_gc::run(storage.clone(), scheduler.clone(), interval, process.clone()));
         tasks.spawn(seen_ts::run(storage.clone(), level, process.clone()));
         if config.storage.api.has_ttl() {
             let interval = config.storage.ttl_check_poll_interval;
@@ -259,7 +259,7 @@ fn adopt_api_mode(config: &Arc<Config>, process: &Process, api: ApiMode) -> Arc<
         tracing::info!(%api, "using the cluster's API mode");
         Arc::make_mut(&mut config).storage.api = api;
     }
-    if let Some(rights) = &process.access.rights {
+    if let Some(rights) = &process.access.authorizer {
         rights.set_api(api);
     }
     config

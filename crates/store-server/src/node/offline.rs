@@ -19,14 +19,14 @@ use super::disk;
 /// to a store.
 pub fn read_store(dir: &Path) -> Result<Survivor, StartError> {
     let fs: Arc<dyn Fs> = Arc::new(RealFs::new());
-    if data_dir::look(&*fs, dir)?.is_none() {
+    if data_dir::read_identity(&*fs, dir)?.is_none() {
         let message = format!("{} is not a store data directory", dir.display());
         return Err(StartError::new(Code::DataDirMismatch, message));
     }
     let expected =
         Expected { role: Role::Store { engine: None }, cluster_id: None, api_mode: None };
-    let held: DataDir = LockedDir::lock(Arc::clone(&fs), dir)?.open(&expected)?;
-    let Owner::Store { id, engine: kind } = held.identity().owner else {
+    let data_dir_lock: DataDir = LockedDir::lock(Arc::clone(&fs), dir)?.open(&expected)?;
+    let Owner::Store { id, engine: kind } = data_dir_lock.identity().owner else {
         unreachable!("opening the directory verified that it belongs to a store")
     };
     let engine = engine::open(kind, &dir.join("engine"), &engine::Options::default())?;

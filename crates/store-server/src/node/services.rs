@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use config::bytes;
 use proto::{
-    Leaving,
+    ResponseQuota,
     deadlock::deadlock_server::DeadlockServer,
     health::health_server::HealthServer,
     internal::{
@@ -15,7 +15,7 @@ use proto::{
     tinykvpb::tiny_kv_server::TinyKvServer,
 };
 use rpc::{
-    admission::memory_quota::entering,
+    admission::memory_quota::request_quota,
     monitoring::{health::HealthService, metrics::Metrics, probes::Probes},
     net::mux::HttpMux,
 };
@@ -44,12 +44,12 @@ pub(super) fn grpc(
     latency: &RpcLatency,
     transport: StoreTransportServer<Receiver>,
 ) -> StoreMux {
-    let Context { config, process, placement, meta, unreported, .. } = context;
-    let detector = DeadlockDetector::new(storage.clone(), placement.clone(), process.clock.clone());
+    let Context { config, process, scheduler, meta, unreported, .. } = context;
+    let detector = DeadlockDetector::new(storage.clone(), scheduler.clone(), process.clock.clone());
     let feedback = Feedback::new(meta.start_timestamp_s);
     let kv = KvService::new(
         storage.clone(),
-        placement.clone(),
+        scheduler.clone(),
         unreported.clone(),
         latency.clone(),
         reads.clone(),
@@ -59,20 +59,20 @@ pub(super) fn grpc(
     let on_missing =
         if config.compat.tinykv_commit_missing { OnMissing::Succeed } else { OnMissing::Fail };
     let memory = reads.memory().clone();
-    let leaving = Leaving::counted(move |piece| memory.count(piece));
+    let response_quota = ResponseQuota::counted(move |chunk| memory.charge(chunk));
     let (requests, backlog) = (config.memory.requests(), config.memory.backlog());
-    let entering = entering(bytes(requests), bytes(backlog), reads.memory().clone());
+    let requests = request_quota(bytes(requests), bytes(backlog), reads.memory().clone());
     StoreMux {
-        forwarding: Forwarding::new(placement.clone(), meta.address.clone()),
+        forwarding: Forwarding::new(scheduler.clone(), meta.address.clone()),
         tikv: TikvServer::new(TikvService::new(kv.clone(), process.phase()))
             .max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX)
-            .entering(entering.clone())
-            .leaving(leaving.clone()),
+            .request_quota(requests.clone())
+            .response_quota(response_quota.clone()),
         txn_export: TxnExportServer::new(TxnExportService(kv.clone())),
         tinykv: TinyKvServer::new(TinyKvService::new(kv, on_missing))
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
-            .entering(entering)
-            .leaving(leaving),
+            .request_quota(requests)
+            .response_quota(response_quota),
         health: HealthServer::new(HealthService::new(StoreMux::SERVICES, process.phase())),
         deadlock: DeadlockServer::new(DeadlockService::new(detector)),
         transport,

@@ -18,7 +18,7 @@ pub(super) fn read_pool(config: &Config, process: &Process) -> Result<Reads, Sta
     let pool = Pool::start("read-pool", threads, waiting_max, clock.clone()).map_err(|error| {
         StartError::new(Code::DiskIo, format!("cannot start read pool threads: {error}"))
     })?;
-    let memory = process.answers.clone();
+    let memory = process.response_quota.clone();
     Ok(Reads::new(pool, clock, config.server.end_point_request_max_handle_duration, memory))
 }
 
@@ -36,13 +36,13 @@ pub(super) fn store_config(config: &Config, store_id: StoreId) -> StoreConfig {
     settings.core.heartbeat_ticks = u32::try_from(raftstore.raft_heartbeat_ticks).unwrap_or(2);
     settings.log_gc_ticks = ticks(raftstore.raft_log_gc_tick_interval);
     settings.log_gc_entries = raftstore.raft_log_gc_count_limit as u64;
-    settings.log_gc_spare = raftstore.raft_log_gc_count_limit as u64;
+    settings.log_gc_retain_entries = raftstore.raft_log_gc_count_limit as u64;
     settings.report_ticks = ticks(raftstore.pd_heartbeat_tick_interval);
     settings.split_check_ticks = ticks(raftstore.split_region_check_tick_interval);
     settings.resolve_ticks = ticks(config.resolved_ts.advance_ts_interval).into();
     settings.stale_ticks = 4 * settings.core.election_ticks;
-    settings.request_bytes_waiting = bytes(config.memory.writes());
-    settings.message_bytes_waiting = bytes(config.memory.messages());
+    settings.inbox_request_bytes_max = bytes(config.memory.writes());
+    settings.inbox_message_bytes_max = bytes(config.memory.messages());
     settings.split = SplitLimits {
         max_bytes: regions.region_max_size.0,
         split_bytes: regions.region_split_size.0,

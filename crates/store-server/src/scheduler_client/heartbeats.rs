@@ -29,7 +29,7 @@ use futures_util::{Stream, StreamExt, stream};
 use proto::{metapb, pdpb};
 use raftstore::RegionReport;
 use rpc::{convert, net::listen, process::Process, timer};
-use scheduler::Order;
+use scheduler::DispatchedStep;
 use tokio::{sync::Notify, task::JoinSet};
 use tonic::codegen::BoxStream;
 use types::{Code, RegionId, Seen, StoreId, TimeStamp, limits::REGION_REPORTS_WAITING_MAX};
@@ -37,7 +37,7 @@ use types::{Code, RegionId, Seen, StoreId, TimeStamp, limits::REGION_REPORTS_WAI
 use super::{Result, SchedulerClient, SchedulerError, StoreMeta, StoreReport};
 
 /// The initial and maximum backoff before reconnecting to the scheduler.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
 /// The delay before retrying a failed store heartbeat.
 const STORE_RETRY: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ const STORE_RETRY: Duration = Duration::from_secs(1);
 /// The data sources and callbacks that the heartbeat task needs from its store.
 pub(crate) struct Reporting {
     /// Notified when the scheduler no longer knows this store, so that it registers again.
-    pub(crate) forgotten: Arc<Notify>,
+    pub(crate) reregister: Arc<Notify>,
     /// The store's metadata.
     pub(crate) store: StoreMeta,
     /// Returns the highest IDs and timestamps that the store has seen. May read from disk.
@@ -64,18 +64,18 @@ pub(crate) struct Reporting {
     pub(crate) resend: Box<dyn Fn() + Send + Sync>,
     /// Handles an operator step. Must not block. It may ignore the step, because the scheduler
     /// resends it.
-    pub(crate) on_order: Box<dyn Fn(Order) + Send + Sync>,
+    pub(crate) on_step: Box<dyn Fn(DispatchedStep) + Send + Sync>,
 }
 
 /// A handle for sending a store's reports to the scheduler. Clones share the queue.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Heartbeats {
-    waiting: Arc<Waiting>,
+    queue: Arc<ReportQueue>,
 }
 
 /// The queue of region reports to send.
 #[derive(Debug, Default)]
-struct Waiting {
+struct ReportQueue {
     reports: Mutex<Reports>,
     /// Notified when a report is queued or a new stream takes over.
     changed: Notify,
@@ -88,7 +88,7 @@ struct Reports {
     newest: BTreeMap<RegionId, RegionReport>,
     /// The region whose report was dequeued last. Regions are served round-robin from here, so that
     /// none starves.
-    taken: RegionId,
+    last_taken: RegionId,
     /// Whether reports were dropped because the queue was full.
     has_dropped: bool,
     /// The ID of the newest stream. Only that stream may dequeue reports.
@@ -96,30 +96,30 @@ struct Reports {
 }
 
 /// The result of dequeuing a report.
-enum Taken {
+enum Dequeued {
     Report(Box<RegionReport>),
     /// The queue is empty, but reports were dropped and must be requested again.
     Dropped,
     /// The queue is empty.
-    Nothing,
+    Empty,
     /// A newer stream has replaced this one.
-    Over,
+    Superseded,
 }
 
 impl Heartbeats {
     /// Starts the heartbeat task, which runs until the process drains. The task stops the process
     /// if the scheduler reports that the store has been removed.
     pub(crate) fn start(
-        placement: SchedulerClient,
+        scheduler: SchedulerClient,
         reporting: Reporting,
         process: &Process,
         tasks: &mut JoinSet<()>,
     ) -> Heartbeats {
         let heartbeats = Heartbeats::default();
         let reporter = Reporter {
-            placement,
+            scheduler,
             reporting: Arc::new(reporting),
-            waiting: Arc::clone(&heartbeats.waiting),
+            queue: Arc::clone(&heartbeats.queue),
         };
         let process = process.clone();
         tasks.spawn(async move {
@@ -135,7 +135,7 @@ impl Heartbeats {
 
     /// Queues a region report, replacing any queued report for the same region.
     pub(crate) fn send(&self, report: RegionReport) {
-        let mut reports = self.waiting.lock();
+        let mut reports = self.queue.lock();
         let id = report.region.id;
         if reports.newest.len() < REGION_REPORTS_WAITING_MAX || reports.newest.contains_key(&id) {
             reports.newest.insert(id, report);
@@ -143,16 +143,16 @@ impl Heartbeats {
             reports.has_dropped = true;
         }
         drop(reports);
-        self.waiting.changed.notify_one();
+        self.queue.changed.notify_one();
     }
 
     /// Triggers a store heartbeat immediately instead of at the next interval.
     pub(crate) fn report_store(&self) {
-        self.waiting.store_changed.notify_one();
+        self.queue.store_changed.notify_one();
     }
 }
 
-impl Waiting {
+impl ReportQueue {
     fn lock(&self) -> MutexGuard<'_, Reports> {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -166,54 +166,54 @@ impl Waiting {
         reports.stream
     }
 
-    fn take(&self, stream: u64) -> Taken {
+    fn take(&self, stream: u64) -> Dequeued {
         let mut reports = self.lock();
         if reports.stream != stream {
             // Pass the wakeup on, because it may have been meant for the newer stream.
             self.changed.notify_one();
-            return Taken::Over;
+            return Dequeued::Superseded;
         }
-        let after = (Bound::Excluded(reports.taken), Bound::Unbounded);
+        let after = (Bound::Excluded(reports.last_taken), Bound::Unbounded);
         let mut ids = reports.newest.range(after).chain(&reports.newest).map(|(id, _)| *id);
         let next = ids.next();
         let Some(id) = next else {
             return if std::mem::take(&mut reports.has_dropped) {
-                Taken::Dropped
+                Dequeued::Dropped
             } else {
-                Taken::Nothing
+                Dequeued::Empty
             };
         };
-        reports.taken = id;
+        reports.last_taken = id;
         let report = reports.newest.remove(&id).expect("the ID was just found in the queue");
-        Taken::Report(Box::new(report))
+        Dequeued::Report(Box::new(report))
     }
 }
 
 /// The heartbeat task of a store.
 struct Reporter {
-    placement: SchedulerClient,
+    scheduler: SchedulerClient,
     reporting: Arc<Reporting>,
-    waiting: Arc<Waiting>,
+    queue: Arc<ReportQueue>,
 }
 
 impl Reporter {
     /// Sends heartbeats, reconnecting whenever the stream fails. Returns only when the store has
     /// been removed from the cluster.
     async fn run(self) -> SchedulerError {
-        let (shortest, longest) = PAUSE;
-        let mut pause = shortest;
+        let (shortest, longest) = RECONNECT_BACKOFF;
+        let mut backoff = shortest;
         let mut is_first = true;
         loop {
             let lost = match self.open().await {
-                Ok(answers) => {
+                Ok(responses) => {
                     if !is_first {
                         tracing::info!("reconnected to scheduler");
                         (self.reporting.resend)();
                     }
                     is_first = false;
-                    pause = shortest;
+                    backoff = shortest;
                     let lost = tokio::select! {
-                        lost = self.take_orders(answers) => lost,
+                        lost = self.handle_responses(responses) => lost,
                         removed = self.report_store() => removed,
                         never = self.report_resolved() => match never {},
                     };
@@ -229,20 +229,20 @@ impl Reporter {
             if lost.code == Code::StoreRemoved {
                 return lost;
             }
-            tokio::time::sleep(pause).await;
-            pause = (2 * pause).min(longest);
+            tokio::time::sleep(backoff).await;
+            backoff = (2 * backoff).min(longest);
         }
     }
 
     async fn open(&self) -> Result<BoxStream<pdpb::RegionHeartbeatResponse>> {
         self.introduce().await?;
-        let (waiting, reporting) = (Arc::clone(&self.waiting), Arc::clone(&self.reporting));
+        let (queue, reporting) = (Arc::clone(&self.queue), Arc::clone(&self.reporting));
         let reports = move || {
-            let stream = waiting.begin_stream();
+            let stream = queue.begin_stream();
             let greeting = stream::iter([greeting(reporting.store.id)]);
-            greeting.chain(reports(Arc::clone(&waiting), Arc::clone(&reporting), stream)).boxed()
+            greeting.chain(reports(Arc::clone(&queue), Arc::clone(&reporting), stream)).boxed()
         };
-        self.placement.open_heartbeats(Arc::new(reports)).await
+        self.scheduler.open_heartbeats(Arc::new(reports)).await
     }
 
     /// Reports the highest IDs and timestamps that this store has seen, and checks that the store
@@ -250,49 +250,50 @@ impl Reporter {
     /// backup may have lost both.
     async fn introduce(&self) -> Result<()> {
         // Check that the scheduler is reachable before doing the expensive scan of all regions.
-        self.placement.is_bootstrapped().await?;
+        self.scheduler.is_bootstrapped().await?;
         let reporting = Arc::clone(&self.reporting);
         let id = reporting.store.id;
         match tokio::task::spawn_blocking(move || (reporting.seen)()).await {
-            Ok(Ok(seen)) => self.placement.report_seen(id, &seen).await?,
+            Ok(Ok(seen)) => self.scheduler.report_seen(id, &seen).await?,
             Ok(Err(error)) => return Err(SchedulerError::new(error.code(), error.to_string())),
             Err(error) => return Err(SchedulerError::new(Code::Bug, error.to_string())),
         }
-        match self.placement.store_address(id).await {
+        match self.scheduler.store_address(id).await {
             Err(error) if error.code != Code::InvalidRequest => Err(error),
             Ok(address) if !address.is_empty() => Ok(()),
             // The scheduler does not know the store. A rebuilt scheduler may also know the store's
             // ID but not its address.
             _ => {
-                self.reporting.forgotten.notify_one();
-                let message =
-                    "store {id} is unknown to the scheduler, registering again";
+                self.reporting.reregister.notify_one();
+                let message = "store {id} is unknown to the scheduler, registering again";
                 Err(SchedulerError::new(Code::SchedulerUnreachable, message))
             }
         }
     }
 
     /// Handles the scheduler's responses until the stream ends. Returns the reason that it ended.
-    async fn take_orders(
+    async fn handle_responses(
         &self,
-        mut answers: BoxStream<pdpb::RegionHeartbeatResponse>,
+        mut responses: BoxStream<pdpb::RegionHeartbeatResponse>,
     ) -> SchedulerError {
         loop {
-            let answer = match answers.next().await {
-                Some(Ok(answer)) => answer,
+            let response = match responses.next().await {
+                Some(Ok(response)) => response,
                 Some(Err(status)) => return status.into(),
                 None => {
                     let message = "scheduler closed the heartbeat stream";
                     return SchedulerError::new(Code::SchedulerUnreachable, message);
                 }
             };
-            let region = answer.region_id;
-            match check(answer.header.as_ref()) {
+            let region = response.region_id;
+            match check(response.header.as_ref()) {
                 Err(error) if error.code() == Code::StoreRemoved => return error.into(),
                 // The error concerns only one report, which later reports supersede.
-                Err(error) => tracing::debug!(region, %error, "scheduler rejected region heartbeat"),
-                Ok(()) => match convert::order(answer) {
-                    Some(order) => (self.reporting.on_order)(order),
+                Err(error) => {
+                    tracing::debug!(region, %error, "scheduler rejected region heartbeat")
+                }
+                Ok(()) => match convert::operator_step(response) {
+                    Some(step) => (self.reporting.on_step)(step),
                     None => tracing::info!(region, "ignoring unsupported operator step"),
                 },
             }
@@ -308,12 +309,12 @@ impl Reporter {
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
-                () = self.waiting.store_changed.notified() => {}
+                () = self.queue.store_changed.notified() => {}
             }
             let reporting = Arc::clone(&self.reporting);
             let report = tokio::task::spawn_blocking(move || (reporting.store_report)()).await;
             let reported = match report {
-                Ok(report) => self.placement.report_store(&report).await,
+                Ok(report) => self.scheduler.report_store(&report).await,
                 Err(error) => Err(SchedulerError::new(Code::Bug, error.to_string())),
             };
             match reported {
@@ -335,15 +336,16 @@ impl Reporter {
         }
         // Start from zero on each stream, because a new scheduler leader has no resolved
         // timestamps.
-        let (mut said, mut ticks) = (TimeStamp::ZERO, timer::ticks(reporting.resolve_interval));
+        let (mut last_reported, mut ticks) =
+            (TimeStamp::ZERO, timer::ticks(reporting.resolve_interval));
         loop {
             ticks.tick().await;
             let ts = (reporting.resolved_ts)();
-            if ts == said {
+            if ts == last_reported {
                 continue;
             }
-            match self.placement.report_resolved(reporting.store.id, ts).await {
-                Ok(()) => said = ts,
+            match self.scheduler.report_resolved(reporting.store.id, ts).await {
+                Ok(()) => last_reported = ts,
                 Err(error) if error.code == Code::Unsupported => std::future::pending().await,
                 // The next tick sends a newer value.
                 Err(error) => {
@@ -366,26 +368,26 @@ impl Drop for Reporter {
     /// Ends the current stream. The connection would otherwise keep the stream alive, and with it a
     /// reference to the store's data.
     fn drop(&mut self) {
-        self.waiting.begin_stream();
+        self.queue.begin_stream();
     }
 }
 
 /// Returns a stream of queued reports, which ends when a newer stream replaces it.
 fn reports(
-    waiting: Arc<Waiting>,
+    queue: Arc<ReportQueue>,
     reporting: Arc<Reporting>,
     stream: u64,
 ) -> impl Stream<Item = pdpb::RegionHeartbeatRequest> + Send + 'static {
-    stream::unfold((waiting, reporting), move |(waiting, reporting)| async move {
+    stream::unfold((queue, reporting), move |(queue, reporting)| async move {
         loop {
-            match waiting.take(stream) {
-                Taken::Report(report) => {
+            match queue.take(stream) {
+                Dequeued::Report(report) => {
                     let request = report_to_proto(&report, reporting.tick);
-                    return Some((request, (waiting, reporting)));
+                    return Some((request, (queue, reporting)));
                 }
-                Taken::Dropped => (reporting.resend)(),
-                Taken::Nothing => waiting.changed.notified().await,
-                Taken::Over => return None,
+                Dequeued::Dropped => (reporting.resend)(),
+                Dequeued::Empty => queue.changed.notified().await,
+                Dequeued::Superseded => return None,
             }
         }
     })
@@ -402,10 +404,10 @@ fn report_to_proto(report: &RegionReport, tick: Duration) -> pdpb::RegionHeartbe
         approximate_size,
         approximate_keys,
     } = report;
-    let silence = |ticks: u64| tick.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX));
+    let downtime = |ticks: u64| tick.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX));
     let down = |(peer, ticks): &(types::Peer, u64)| pdpb::PeerStats {
         peer: Some(convert::peer_to_proto(peer)),
-        down_seconds: silence(*ticks).as_secs(),
+        down_seconds: downtime(*ticks).as_secs(),
     };
     pdpb::RegionHeartbeatRequest {
         region: Some(convert::region_to_proto(region)),
@@ -437,59 +439,59 @@ mod tests {
     }
 
     /// Dequeues the next report and returns its region ID and term.
-    fn take(waiting: &Waiting, stream: u64) -> Option<(u64, u64)> {
-        match waiting.take(stream) {
-            Taken::Report(report) => Some((report.region.id.0, report.term)),
-            Taken::Dropped | Taken::Nothing | Taken::Over => None,
+    fn take(queue: &ReportQueue, stream: u64) -> Option<(u64, u64)> {
+        match queue.take(stream) {
+            Dequeued::Report(report) => Some((report.region.id.0, report.term)),
+            Dequeued::Dropped | Dequeued::Empty | Dequeued::Superseded => None,
         }
     }
 
     #[test]
-    fn the_newest_report_of_each_region_is_sent_and_all_have_their_turn() {
+    fn sends_newest_report_per_region_round_robin() {
         let heartbeats = Heartbeats::default();
-        let waiting = &heartbeats.waiting;
-        let stream = waiting.begin_stream();
+        let queue = &heartbeats.queue;
+        let stream = queue.begin_stream();
         for (region, term) in [(1, 5), (2, 5), (3, 5), (1, 6)] {
             heartbeats.send(report(region, term));
         }
-        assert_eq!(take(waiting, stream), Some((1, 6)));
+        assert_eq!(take(queue, stream), Some((1, 6)));
         heartbeats.send(report(1, 7));
-        assert_eq!(take(waiting, stream), Some((2, 5)), "regions should be served round-robin");
-        assert_eq!(take(waiting, stream), Some((3, 5)));
-        assert_eq!(take(waiting, stream), Some((1, 7)));
-        assert!(matches!(waiting.take(stream), Taken::Nothing));
+        assert_eq!(take(queue, stream), Some((2, 5)), "regions should be served round-robin");
+        assert_eq!(take(queue, stream), Some((3, 5)));
+        assert_eq!(take(queue, stream), Some((1, 7)));
+        assert!(matches!(queue.take(stream), Dequeued::Empty));
     }
 
     #[test]
-    fn what_is_dropped_is_known_once_there_is_room() {
+    fn signals_dropped_reports_once_queue_drains() {
         let heartbeats = Heartbeats::default();
-        let waiting = &heartbeats.waiting;
-        let stream = waiting.begin_stream();
+        let queue = &heartbeats.queue;
+        let stream = queue.begin_stream();
         let max = REGION_REPORTS_WAITING_MAX as u64;
         (1..=max + 1).for_each(|region| heartbeats.send(report(region, 5)));
         heartbeats.send(report(1, 6));
         assert_eq!(
-            take(waiting, stream),
+            take(queue, stream),
             Some((1, 6)),
             "a full queue should still accept updates for a queued region"
         );
-        (2..=max).for_each(|region| assert_eq!(take(waiting, stream), Some((region, 5))));
-        assert!(matches!(waiting.take(stream), Taken::Dropped));
-        assert!(matches!(waiting.take(stream), Taken::Nothing));
+        (2..=max).for_each(|region| assert_eq!(take(queue, stream), Some((region, 5))));
+        assert!(matches!(queue.take(stream), Dequeued::Dropped));
+        assert!(matches!(queue.take(stream), Dequeued::Empty));
     }
 
     #[test]
-    fn a_stream_whose_time_is_over_takes_nothing() {
+    fn superseded_stream_takes_no_reports() {
         let heartbeats = Heartbeats::default();
-        let waiting = &heartbeats.waiting;
-        let (older, newer) = (waiting.begin_stream(), waiting.begin_stream());
+        let queue = &heartbeats.queue;
+        let (older, newer) = (queue.begin_stream(), queue.begin_stream());
         heartbeats.send(report(1, 5));
-        assert!(matches!(waiting.take(older), Taken::Over));
-        assert_eq!(take(waiting, newer), Some((1, 5)));
+        assert!(matches!(queue.take(older), Dequeued::Superseded));
+        assert_eq!(take(queue, newer), Some((1, 5)));
     }
 
     #[test]
-    fn silence_is_counted_in_seconds() {
+    fn converts_peer_downtime_from_ticks_to_seconds() {
         let peer = Peer { id: PeerId(2), store_id: StoreId(3), role: PeerRole::Learner };
         let report = RegionReport {
             down_peers: vec![(peer, 1_234)],

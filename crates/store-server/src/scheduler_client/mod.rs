@@ -20,13 +20,13 @@ pub mod waiting;
 
 use std::{sync::Arc, time::Duration};
 
-use client::scheduler::{Reports, Scheduler, check, refusal};
+use client::scheduler::{Reports, Scheduler, check, status_to_error};
 use config::StartError;
 use futures_util::{StreamExt, future::BoxFuture};
 use proto::{internal, metapb, pdpb};
 use rpc::{convert, local::LocalScheduler};
 use scheduler::SplitIds;
-use storage::{Asking, KeyModeLatch, Latching, Timestamps};
+use storage::{KeyModePinner, PinKeyModeFuture, TimestampFuture, TimestampOracle};
 use tls::Security;
 use tonic::{Status, codegen::BoxStream};
 use types::{
@@ -70,7 +70,7 @@ impl From<SchedulerError> for StartError {
 
 impl From<Status> for SchedulerError {
     fn from(status: Status) -> SchedulerError {
-        refusal(&status).into()
+        status_to_error(&status).into()
     }
 }
 
@@ -126,7 +126,7 @@ type Result<T, E = SchedulerError> = std::result::Result<T, E>;
 /// if the response header contains an error.
 macro_rules! ask {
     ($placement:ident.$call:ident($request:expr)) => {
-        match &$placement.way()? {
+        match &$placement.leader_client()? {
             SchedulerClient::Local(local) => {
                 let mut request = $request;
                 request.header = local.header.clone();
@@ -159,12 +159,12 @@ impl SchedulerClient {
 
     /// Returns the client to use for reaching the scheduler leader. If the local scheduler member
     /// is not the leader, this is a remote client for the other members.
-    pub(super) fn way(&self) -> Result<SchedulerClient> {
+    pub(super) fn leader_client(&self) -> Result<SchedulerClient> {
         let SchedulerClient::Local(local) = self else { return Ok(self.clone()) };
-        if !matches!(local.scheduler.check_leads(), Err(scheduler::Error::NotLeader { .. })) {
+        if !matches!(local.scheduler.check_leader(), Err(scheduler::Error::NotLeader { .. })) {
             return Ok(self.clone());
         }
-        if let Some(others) = local.others.get() {
+        if let Some(others) = local.remote.get() {
             return Ok(SchedulerClient::Remote(Arc::clone(others)));
         }
         let (addresses, security) = ((local.addresses)(), local.security.clone());
@@ -172,12 +172,12 @@ impl SchedulerClient {
         // has moved.
         let others = Scheduler::with_security(addresses, TIMEOUT, security)?;
         let others = Arc::new(others.of_cluster(local.cluster_id));
-        Ok(SchedulerClient::Remote(Arc::clone(local.others.get_or_init(|| others))))
+        Ok(SchedulerClient::Remote(Arc::clone(local.remote.get_or_init(|| others))))
     }
 
     /// Fetches the cluster-wide settings.
     pub(crate) async fn cluster_state(&self) -> Result<ClusterState> {
-        let state = match &self.way()? {
+        let state = match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 let request = internal::GetClusterStateRequest { cluster_id: local.cluster_id.0 };
                 local.internal.get_cluster_state(request).await?
@@ -201,7 +201,7 @@ impl SchedulerClient {
     pub(crate) async fn choose_api_mode(&self, wanted: ApiMode) -> Result<ApiMode> {
         let wanted = convert::api_mode_to_proto(wanted).into();
         let mut request = internal::ChooseApiModeRequest { cluster_id: 0, wanted };
-        let response = match &self.way()? {
+        let response = match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
                 local.internal.choose_api_mode(request).await?
@@ -238,14 +238,14 @@ impl SchedulerClient {
             store: Some(store_to_proto(store)),
             region: region.map(convert::region_to_proto),
         };
-        let begun: Result<()> = async {
+        let result: Result<()> = async {
             ask!(self.bootstrap(request));
             Ok(())
         }
         .await;
-        match begun {
+        match result {
             Err(error) if error.code == Code::AlreadyBootstrapped => return Ok(false),
-            begun => begun?,
+            result => result?,
         }
         if region.is_none() && !regions.is_empty() {
             self.report_batch_split(regions).await?;
@@ -264,7 +264,7 @@ impl SchedulerClient {
     /// does not support this RPC.
     pub(crate) async fn report_seen(&self, store: StoreId, seen: &Seen) -> Result<()> {
         let mut request = convert::seen_to_proto(store, seen);
-        match &self.way()? {
+        match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
                 local.internal.report_seen(request).await?;
@@ -284,8 +284,8 @@ impl SchedulerClient {
     /// Returns `StoreRemoved` if the store is a tombstone, and `InvalidRequest` if there is no such
     /// store.
     pub(crate) async fn store_address(&self, id: StoreId) -> Result<String> {
-        let answer = ask!(self.get_store(pdpb::GetStoreRequest { header: None, store_id: id.0 }));
-        let store = answer.store.unwrap_or_default();
+        let response = ask!(self.get_store(pdpb::GetStoreRequest { header: None, store_id: id.0 }));
+        let store = response.store.unwrap_or_default();
         if store.state() == metapb::StoreState::Tombstone {
             let message = format!("store {id} was removed from the cluster");
             return Err(SchedulerError::new(Code::StoreRemoved, message));
@@ -328,8 +328,8 @@ impl SchedulerClient {
     /// Returns the store that leads the first region, according to the scheduler.
     pub(crate) async fn first_leader(&self) -> Result<Option<StoreId>> {
         let request = pdpb::GetRegionRequest::default();
-        let answer = ask!(self.get_region(request));
-        Ok(client::wire::leader(answer.leader.as_ref()))
+        let response = ask!(self.get_region(request));
+        Ok(client::wire::leader(response.leader.as_ref()))
     }
 
     /// Allocates region and peer IDs for `count` new regions to be split from `region`. Each new
@@ -404,7 +404,7 @@ impl SchedulerClient {
         &self,
         reports: Reports,
     ) -> Result<BoxStream<pdpb::RegionHeartbeatResponse>> {
-        match &self.way()? {
+        match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 let header = local.header.clone();
                 let reports = reports().map(move |report| {
@@ -431,17 +431,17 @@ impl SchedulerClient {
         Ok(TimeStamp(ask!(self.get_gc_safe_point(request)).safe_point))
     }
 
-    async fn latch_key_mode(&self, wanted: KeyMode) -> Result<KeyMode> {
-        let answer = match &self.way()? {
+    async fn request_key_mode_pin(&self, wanted: KeyMode) -> Result<KeyMode> {
+        let response = match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 let wanted = convert::key_mode_to_proto(Some(wanted)).into();
                 let cluster_id = local.cluster_id.0;
                 let request = internal::LatchKeyModeRequest { cluster_id, wanted };
                 local.internal.latch_key_mode(request).await?
             }
-            SchedulerClient::Remote(scheduler) => scheduler.latch_key_mode(wanted).await?,
+            SchedulerClient::Remote(scheduler) => scheduler.pin_key_mode(wanted).await?,
         };
-        convert::key_mode(answer.decided).ok_or_else(|| {
+        convert::key_mode(response.decided).ok_or_else(|| {
             SchedulerError::new(
                 Code::Bug,
                 "cannot pin the key mode: scheduler response contains no key mode",
@@ -461,8 +461,8 @@ fn api_mode(mode: i32) -> Result<ApiMode> {
 
 impl Addresses for SchedulerClient {
     fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String>> {
-        let placement = self.clone();
-        Box::pin(async move { placement.store_address(store).await })
+        let scheduler = self.clone();
+        Box::pin(async move { scheduler.store_address(store).await })
     }
 
     fn security(&self) -> Security {
@@ -470,18 +470,18 @@ impl Addresses for SchedulerClient {
     }
 }
 
-impl Timestamps for SchedulerClient {
-    fn timestamp(&self) -> Asking {
-        let placement = self.clone();
-        Box::pin(async move { placement.timestamp_now().await.map_err(|error| error.to_string()) })
+impl TimestampOracle for SchedulerClient {
+    fn timestamp(&self) -> TimestampFuture {
+        let scheduler = self.clone();
+        Box::pin(async move { scheduler.timestamp_now().await.map_err(|error| error.to_string()) })
     }
 }
 
-impl KeyModeLatch for SchedulerClient {
-    fn latch(&self, wanted: KeyMode) -> Latching {
-        let placement = self.clone();
+impl KeyModePinner for SchedulerClient {
+    fn pin_key_mode(&self, wanted: KeyMode) -> PinKeyModeFuture {
+        let scheduler = self.clone();
         Box::pin(async move {
-            placement.latch_key_mode(wanted).await.map_err(|error| error.to_string())
+            scheduler.request_key_mode_pin(wanted).await.map_err(|error| error.to_string())
         })
     }
 }

@@ -11,10 +11,10 @@ use std::{
 };
 
 use raftstore::{SplitChild, store::RequestKind};
-use scheduler::Order;
+use scheduler::DispatchedStep;
 use store_control::operator::{self, Action};
 use tokio::runtime::Handle;
-use types::{Bytes, Code, Region, RegionEpoch, RegionId, limits::SPLITS_UNDER_WAY_MAX};
+use types::{Bytes, Code, Region, RegionEpoch, RegionId, limits::SPLITS_IN_FLIGHT_MAX};
 
 use super::{Result, SchedulerClient, SchedulerError};
 
@@ -26,11 +26,11 @@ pub(crate) type Admin = Arc<dyn Fn(RegionId, RegionEpoch, RequestKind) + Send + 
 /// used from any thread.
 #[derive(Clone)]
 pub(crate) struct OperatorRunner {
-    inside: Arc<Inside>,
+    inner: Arc<Inner>,
 }
 
-struct Inside {
-    placement: SchedulerClient,
+struct Inner {
+    scheduler: SchedulerClient,
     admin: Admin,
     runtime: Handle,
     /// The regions with a split in flight, which are waiting for IDs from the scheduler.
@@ -40,19 +40,19 @@ struct Inside {
 impl OperatorRunner {
     /// Creates a runner. Must be called on the Tokio runtime that should run the scheduler
     /// requests.
-    pub(crate) fn new(placement: SchedulerClient, admin: Admin) -> OperatorRunner {
+    pub(crate) fn new(scheduler: SchedulerClient, admin: Admin) -> OperatorRunner {
         let (runtime, splitting) = (Handle::current(), Mutex::default());
-        OperatorRunner { inside: Arc::new(Inside { placement, admin, runtime, splitting }) }
+        OperatorRunner { inner: Arc::new(Inner { scheduler, admin, runtime, splitting }) }
     }
 
     /// Executes an operator step, unless the region's epoch has changed since the step was issued.
-    pub(crate) fn carry_out(&self, order: Order) {
-        let Order { region: id, epoch, instruction, .. } = order;
+    pub(crate) fn execute(&self, step: DispatchedStep) {
+        let DispatchedStep { region: id, epoch, instruction, .. } = step;
         match operator::action(instruction) {
-            Some(Action::Submit(kind)) => (self.inside.admin)(id, epoch, kind),
-            Some(Action::SplitAt(keys)) => self.begin_split(id, async move |inside| {
-                match inside.placement.region_by_id(id).await? {
-                    Some(region) if region.epoch == epoch => inside.split(region, keys).await,
+            Some(Action::Submit(kind)) => (self.inner.admin)(id, epoch, kind),
+            Some(Action::SplitAt(keys)) => self.begin_split(id, async move |inner| {
+                match inner.scheduler.region_by_id(id).await? {
+                    Some(region) if region.epoch == epoch => inner.split(region, keys).await,
                     _ => Ok(()),
                 }
             }),
@@ -62,39 +62,39 @@ impl OperatorRunner {
 
     /// Allocates IDs and proposes a split at `keys`, for a region that this store leads.
     pub(crate) fn split(&self, region: Region, keys: Vec<Bytes>) {
-        self.begin_split(region.id, async move |inside| inside.split(region, keys).await);
+        self.begin_split(region.id, async move |inner| inner.split(region, keys).await);
     }
 
     /// Runs a split in the background. Does nothing if the region is already splitting or too many
     /// splits are in flight.
-    fn begin_split<S>(&self, region: RegionId, split: impl FnOnce(Arc<Inside>) -> S)
+    fn begin_split<S>(&self, region: RegionId, split: impl FnOnce(Arc<Inner>) -> S)
     where
         S: Future<Output = Result<()>> + Send + 'static,
     {
-        let mut splitting = self.inside.splitting();
-        if SPLITS_UNDER_WAY_MAX <= splitting.len() || !splitting.insert(region) {
+        let mut splitting = self.inner.splitting();
+        if SPLITS_IN_FLIGHT_MAX <= splitting.len() || !splitting.insert(region) {
             return;
         }
         drop(splitting);
-        let inside = Arc::clone(&self.inside);
-        let split = split(Arc::clone(&inside));
-        self.inside.runtime.spawn(async move {
+        let inner = Arc::clone(&self.inner);
+        let split = split(Arc::clone(&inner));
+        self.inner.runtime.spawn(async move {
             if let Err(error) = split.await {
                 tracing::debug!(region = region.0, %error, code = %error.code, "region split failed");
             }
-            inside.splitting().remove(&region);
+            inner.splitting().remove(&region);
         });
     }
 }
 
-impl Inside {
+impl Inner {
     /// Allocates IDs and proposes a split at the `keys` that are inside the region.
     async fn split(&self, region: Region, keys: Vec<Bytes>) -> Result<()> {
         let keys = operator::split_keys(&region, keys);
         if keys.is_empty() {
             return Ok(());
         }
-        let children = split_children(&self.placement, &region, keys).await?;
+        let children = split_children(&self.scheduler, &region, keys).await?;
         (self.admin)(region.id, region.epoch, RequestKind::Split { children });
         Ok(())
     }
@@ -107,20 +107,22 @@ impl Inside {
 /// Allocates IDs from the scheduler and returns the new regions for a split of `region` at `keys`.
 /// There must be at most `SPLIT_REGIONS_MAX` keys.
 pub(crate) async fn split_children(
-    placement: &SchedulerClient,
+    scheduler: &SchedulerClient,
     region: &Region,
     keys: Vec<Bytes>,
 ) -> Result<Vec<SplitChild>> {
     let count = u32::try_from(keys.len()).unwrap_or(u32::MAX);
-    if !rpc::admission::memory_quota::has_room_for_regions(keys.len()) {
-        let message = format!(
-            "not enough memory for {count} more regions: raise memory.limit or add stores"
-        );
+    if !rpc::admission::memory_quota::has_memory_for_regions(keys.len()) {
+        let message =
+            format!("not enough memory for {count} more regions: raise memory.limit or add stores");
         return Err(SchedulerError::new(Code::ServerIsBusy, message));
     }
-    let ids = placement.ask_batch_split(region, count).await?;
+    let ids = scheduler.ask_batch_split(region, count).await?;
     if ids.len() != keys.len() {
-        let message = format!("requested IDs for {count} new regions, but the scheduler returned {}", ids.len());
+        let message = format!(
+            "requested IDs for {count} new regions, but the scheduler returned {}",
+            ids.len()
+        );
         return Err(SchedulerError::new(Code::Bug, message));
     }
     Ok(operator::split_children(keys, ids))
@@ -128,6 +130,6 @@ pub(crate) async fn split_children(
 
 impl fmt::Debug for OperatorRunner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "OperatorRunner({:?})", self.inside.placement)
+        write!(f, "OperatorRunner({:?})", self.inner.scheduler)
     }
 }

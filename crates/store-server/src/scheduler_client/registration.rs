@@ -36,7 +36,7 @@ const RESOLVE_PAUSE: Duration = Duration::from_secs(1);
 /// Drives a store's [`Registration`] over RPC.
 #[derive(Debug)]
 pub(crate) struct Registrar {
-    placement: SchedulerClient,
+    scheduler: SchedulerClient,
     engine: Arc<dyn Engine>,
     store: StoreMeta,
     api: ApiMode,
@@ -55,7 +55,7 @@ impl Registrar {
     /// Returns an error if the scheduler rejects the store or does not respond, or if the store's
     /// data cannot be read or written.
     pub(crate) async fn register(
-        placement: &SchedulerClient,
+        scheduler: &SchedulerClient,
         store: &StoreMeta,
         engine: &Arc<dyn Engine>,
         log: &RaftLog,
@@ -63,7 +63,7 @@ impl Registrar {
         start: u64,
     ) -> Result<Registrar, StartError> {
         let mut registrar = Registrar {
-            placement: placement.clone(),
+            scheduler: scheduler.clone(),
             engine: Arc::clone(engine),
             store: store.clone(),
             api: cluster.api,
@@ -108,17 +108,17 @@ impl Registrar {
     pub(crate) async fn keep_renewing(
         mut self,
         interval: Duration,
-        forgotten: Arc<Notify>,
+        reregister: Arc<Notify>,
         process: Process,
     ) {
         let mut ticks = timer::ticks(interval);
         loop {
-            let kept = tokio::select! {
-                _ = ticks.tick() => self.stay(process.clock.monotonic()).await,
-                () = forgotten.notified() => self.join(Vec::new()).await,
+            let result = tokio::select! {
+                _ = ticks.tick() => self.renew(process.clock.monotonic()).await,
+                () = reregister.notified() => self.join(Vec::new()).await,
                 () = listen::until_draining(process.phase()) => return,
             };
-            match kept {
+            match result {
                 Ok(()) => {}
                 Err(error) if error.code() == Code::OutdatedData => {
                     process.stop(StopCause { code: error.code(), message: error.to_string() });
@@ -146,21 +146,21 @@ impl Registrar {
                 first_regions: first_regions.iter().map(convert::region_to_proto).collect(),
                 knows_level: FeatureLevel::NEWEST.0,
                 start: self.start,
-                standing: self.state.standing().map(convert::standing_to_proto),
+                standing: self.state.standing().map(convert::registration_state_to_proto),
                 api_mode: Some(convert::api_mode_to_proto(self.api).into()),
             };
-            match self.placement.join(request).await {
-                Ok(answer) if answer.must_forget_regions && !first_regions.is_empty() => {
-                    identity::forget_regions(&*self.engine, &first_regions)?;
+            match self.scheduler.join(request).await {
+                Ok(response) if response.must_forget_regions && !first_regions.is_empty() => {
+                    identity::delete_regions(&*self.engine, &first_regions)?;
                     first_regions.clear();
                 }
-                Ok(answer) => {
-                    let level = FeatureLevel::from_wire(answer.feature_level);
+                Ok(response) => {
+                    let level = FeatureLevel::from_wire(response.feature_level);
                     log_level(self.state.on_registered(level), level);
                     return Ok(());
                 }
                 Err(error) if error.code == Code::Unsupported => {
-                    return self.join_by_pd(&first_regions).await;
+                    return self.join_with_pd_rpcs(&first_regions).await;
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -168,25 +168,25 @@ impl Registrar {
     }
 
     /// Registers the store using PD's RPCs.
-    async fn join_by_pd(&self, first_regions: &[Region]) -> Result<(), StartError> {
-        let (placement, store) = (&self.placement, &self.store);
-        let is_first = !placement.is_bootstrapped().await?
-            && placement.bootstrap(store, first_regions).await?;
+    async fn join_with_pd_rpcs(&self, first_regions: &[Region]) -> Result<(), StartError> {
+        let (scheduler, store) = (&self.scheduler, &self.store);
+        let is_first = !scheduler.is_bootstrapped().await?
+            && scheduler.bootstrap(store, first_regions).await?;
         if !is_first && !first_regions.is_empty() {
-            match placement.store_address(store.id).await {
+            match scheduler.store_address(store.id).await {
                 Ok(_) => {}
                 // Discard the regions only if the scheduler confirms that the store is unknown. Any
                 // other error leaves open whether it is registered.
                 Err(error) if error.code == Code::InvalidRequest => {
-                    identity::forget_regions(&*self.engine, first_regions)?;
+                    identity::delete_regions(&*self.engine, first_regions)?;
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(placement.put_store(store).await?)
+        Ok(scheduler.put_store(store).await?)
     }
 
-    async fn stay(&mut self, now: Duration) -> Result<(), StartError> {
+    async fn renew(&mut self, now: Duration) -> Result<(), StartError> {
         if self.state.is_due(now) {
             self.begin_incarnation().await?;
         }
@@ -194,10 +194,10 @@ impl Registrar {
             cluster_id: 0,
             store_id: self.store.id.0,
             knows_level: FeatureLevel::NEWEST.0,
-            standing: self.state.standing().map(convert::standing_to_proto),
+            standing: self.state.standing().map(convert::registration_state_to_proto),
         };
-        let answer = self.placement.stay(request).await?;
-        let level = FeatureLevel::from_wire(answer.feature_level);
+        let response = self.scheduler.renew(request).await?;
+        let level = FeatureLevel::from_wire(response.feature_level);
         log_level(self.state.on_renewed(level, now), level);
         Ok(())
     }
@@ -239,7 +239,7 @@ fn first_regions(engine: &dyn Engine, log: &RaftLog) -> Result<Vec<Region>, Star
 /// The registration RPCs. They fill in the request's cluster ID.
 impl SchedulerClient {
     async fn join(&self, mut request: internal::JoinRequest) -> Result<internal::JoinResponse> {
-        Ok(match &self.way()? {
+        Ok(match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
                 local.internal.join(request).await?
@@ -248,8 +248,8 @@ impl SchedulerClient {
         })
     }
 
-    async fn stay(&self, mut request: internal::StayRequest) -> Result<internal::StayResponse> {
-        Ok(match &self.way()? {
+    async fn renew(&self, mut request: internal::StayRequest) -> Result<internal::StayResponse> {
+        Ok(match &self.leader_client()? {
             SchedulerClient::Local(local) => {
                 request.cluster_id = local.cluster_id.0;
                 local.internal.stay(request).await?

@@ -12,7 +12,7 @@ use rpc::{
     net::{acceptor::Access, listen::Phase},
     process::Process,
 };
-use scheduler::{Change, Instruction, Order, PeerChange, PeerChangeKind};
+use scheduler::{Change, DispatchedStep, Instruction, PeerChange, PeerChangeKind};
 use scheduler_server::SchedulerNode;
 use tokio::{sync::mpsc, task::JoinSet};
 use types::{Bytes, KeyRange, Peer, PeerRole, RegionEpoch, TimeStamp};
@@ -24,17 +24,17 @@ use super::{
 };
 
 /// A running scheduler and the handles needed to stop it.
-struct Running {
+struct TestScheduler {
     node: SchedulerNode,
     process: Process,
     tasks: JoinSet<()>,
 }
 
-impl Running {
-    async fn start(config: Config) -> Running {
+impl TestScheduler {
+    async fn start(config: Config) -> TestScheduler {
         let (process, mut tasks) = (Process::new(Access::default()), JoinSet::new());
         let node = SchedulerNode::start(&Arc::new(config), 0, &process, &mut tasks).await.unwrap();
-        Running { node, process, tasks }
+        TestScheduler { node, process, tasks }
     }
 
     fn addr(&self) -> SocketAddr {
@@ -85,18 +85,18 @@ fn report() -> raftstore::RegionReport {
 }
 
 /// Bootstraps a cluster of three stores, with one under-replicated region on the first store.
-async fn bootstrap(placement: &SchedulerClient) {
-    assert!(placement.bootstrap(&store(1), &[region()]).await.unwrap());
+async fn bootstrap(client: &SchedulerClient) {
+    assert!(client.bootstrap(&store(1), &[region()]).await.unwrap());
     for id in [2, 3] {
-        placement.put_store(&store(id)).await.unwrap();
+        client.put_store(&store(id)).await.unwrap();
     }
-    others_report(placement).await;
+    send_other_store_heartbeats(client).await;
 }
 
-async fn others_report(placement: &SchedulerClient) {
+async fn send_other_store_heartbeats(client: &SchedulerClient) {
     for id in [2, 3] {
-        placement.report_seen(StoreId(id), &Seen::default()).await.unwrap();
-        placement.report_store(&store_report(id)).await.unwrap();
+        client.report_seen(StoreId(id), &Seen::default()).await.unwrap();
+        client.report_store(&store_report(id)).await.unwrap();
     }
 }
 
@@ -108,18 +108,18 @@ fn store_report(id: u64) -> StoreReport {
 /// A store's heartbeat task, with channels that record its callbacks.
 struct Reporter {
     heartbeats: Heartbeats,
-    orders: mpsc::UnboundedReceiver<Order>,
+    orders: mpsc::UnboundedReceiver<DispatchedStep>,
     resends: mpsc::UnboundedReceiver<()>,
     process: Process,
     _tasks: JoinSet<()>,
 }
 
 impl Reporter {
-    fn start(placement: SchedulerClient, id: u64) -> Reporter {
-        let (on_order, orders) = mpsc::unbounded_channel();
+    fn start(client: SchedulerClient, id: u64) -> Reporter {
+        let (on_step, orders) = mpsc::unbounded_channel();
         let (on_resend, resends) = mpsc::unbounded_channel();
         let reporting = Reporting {
-            forgotten: Arc::default(),
+            reregister: Arc::default(),
             store: store(id),
             seen: Box::new(|| Ok(Seen::default())),
             tick: Duration::from_millis(100),
@@ -128,10 +128,10 @@ impl Reporter {
             resolved_ts: Box::new(|| TimeStamp(7)),
             resolve_interval: Duration::from_millis(20),
             resend: Box::new(move || on_resend.send(()).unwrap()),
-            on_order: Box::new(move |order| drop(on_order.send(order))),
+            on_step: Box::new(move |order| drop(on_step.send(order))),
         };
         let (process, mut tasks) = (Process::new(Access::default()), JoinSet::new());
-        let heartbeats = Heartbeats::start(placement, reporting, &process, &mut tasks);
+        let heartbeats = Heartbeats::start(client, reporting, &process, &mut tasks);
         Reporter { heartbeats, orders, resends, process, _tasks: tasks }
     }
 
@@ -155,11 +155,11 @@ impl Reporter {
 }
 
 #[tokio::test]
-async fn a_region_that_lacks_replicas_is_reported_and_its_leader_told_to_add_one() {
-    let running = Running::start(config()).await;
+async fn under_replicated_region_receives_add_learner_step() {
+    let running = TestScheduler::start(config()).await;
     bootstrap(&running.local()).await;
-    for placement in [running.local(), running.remote()] {
-        let mut reporter = Reporter::start(placement, 1);
+    for client in [running.local(), running.remote()] {
+        let mut reporter = Reporter::start(client, 1);
         reporter.heartbeats.send(report());
         reporter.expect_learner().await;
         // The scheduler resends the step even without a new heartbeat.
@@ -170,32 +170,32 @@ async fn a_region_that_lacks_replicas_is_reported_and_its_leader_told_to_add_one
 }
 
 #[tokio::test]
-async fn after_a_restart_of_the_scheduler_everything_is_reported_again() {
+async fn resends_reports_after_scheduler_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config();
     config.storage.engine = EngineKind::Fjall;
     config.node.data_dir = dir.path().to_owned();
-    let running = Running::start(config.clone()).await;
+    let running = TestScheduler::start(config.clone()).await;
     config.scheduler.addr = running.addr().to_string();
-    let placement = running.remote();
-    bootstrap(&placement).await;
-    let mut reporter = Reporter::start(placement.clone(), 1);
+    let client = running.remote();
+    bootstrap(&client).await;
+    let mut reporter = Reporter::start(client.clone(), 1);
     reporter.heartbeats.send(report());
     reporter.expect_learner().await;
 
     running.stop().await;
-    let running = Running::start(config).await;
+    let running = TestScheduler::start(config).await;
     reporter.resends.recv().await.expect("expected a resend after reconnecting");
     while reporter.orders.try_recv().is_ok() {}
-    others_report(&running.local()).await;
+    send_other_store_heartbeats(&running.local()).await;
     reporter.heartbeats.send(report());
     reporter.expect_learner().await;
     running.stop().await;
 }
 
 #[tokio::test]
-async fn a_store_that_was_removed_stops() {
-    let running = Running::start(config()).await;
+async fn removed_store_stops_its_process() {
+    let running = TestScheduler::start(config()).await;
     bootstrap(&running.local()).await;
     let leader = Reporter::start(running.remote(), 1);
     leader.heartbeats.send(report());
@@ -206,34 +206,34 @@ async fn a_store_that_was_removed_stops() {
     assert_eq!(cause.code, Code::StoreRemoved, "{cause:?}");
     assert!(leader.process.stopped.borrow().is_none());
 
-    let placement = running.remote();
+    let client = running.remote();
     let code = |error: SchedulerError| error.code;
-    assert_eq!(placement.put_store(&store(3)).await.map_err(code), Err(Code::StoreRemoved));
-    assert_eq!(placement.store_address(StoreId(3)).await.map_err(code), Err(Code::StoreRemoved));
+    assert_eq!(client.put_store(&store(3)).await.map_err(code), Err(Code::StoreRemoved));
+    assert_eq!(client.store_address(StoreId(3)).await.map_err(code), Err(Code::StoreRemoved));
     running.stop().await;
 }
 
 #[tokio::test]
-async fn stores_and_regions_are_found_and_refusals_keep_their_code() {
-    let running = Running::start(config()).await;
+async fn looks_up_stores_and_regions_preserving_error_codes() {
+    let running = TestScheduler::start(config()).await;
     bootstrap(&running.local()).await;
-    for placement in [running.local(), running.remote()] {
-        assert_eq!(placement.store_address(StoreId(2)).await.unwrap(), "127.0.0.1:20002");
-        let unknown = placement.store_address(StoreId(77)).await.unwrap_err();
+    for client in [running.local(), running.remote()] {
+        assert_eq!(client.store_address(StoreId(2)).await.unwrap(), "127.0.0.1:20002");
+        let unknown = client.store_address(StoreId(77)).await.unwrap_err();
         assert_eq!(unknown.code, Code::InvalidRequest, "{unknown}");
-        assert_eq!(placement.region_by_id(RegionId(10)).await.unwrap(), Some(region()));
-        assert_eq!(placement.region_by_id(RegionId(77)).await.unwrap(), None);
+        assert_eq!(client.region_by_id(RegionId(10)).await.unwrap(), Some(region()));
+        assert_eq!(client.region_by_id(RegionId(77)).await.unwrap(), None);
         let taken = StoreMeta { id: StoreId(4), ..store(1) };
-        assert_eq!(placement.put_store(&taken).await.unwrap_err().code, Code::AddressTaken);
+        assert_eq!(client.put_store(&taken).await.unwrap_err().code, Code::AddressTaken);
     }
     running.stop().await;
 }
 
 #[tokio::test]
-async fn another_cluster_at_the_same_address_is_not_taken_for_ours() {
-    let running = Running::start(config()).await;
-    let placement = running.remote();
-    bootstrap(&placement).await;
+async fn rejects_different_cluster_at_same_address() {
+    let running = TestScheduler::start(config()).await;
+    let client = running.remote();
+    bootstrap(&client).await;
     let config = Config {
         scheduler: config::SchedulerSettings {
             addr: running.addr().to_string(),
@@ -242,19 +242,19 @@ async fn another_cluster_at_the_same_address_is_not_taken_for_ours() {
         ..config()
     };
     running.stop().await;
-    let running = Running::start(config).await;
+    let running = TestScheduler::start(config).await;
     // The first request only detects that the old connection is dead.
-    let _ = placement.is_bootstrapped().await;
-    let refused = placement.alloc_id().await.unwrap_err();
-    assert_eq!(refused.code, Code::ClusterMismatch, "{refused}");
+    let _ = client.is_bootstrapped().await;
+    let rejected = client.alloc_id().await.unwrap_err();
+    assert_eq!(rejected.code, Code::ClusterMismatch, "{rejected}");
     running.stop().await;
 }
 
 /// A channel that records the admin requests submitted to the store.
 type Proposals = Arc<Mutex<mpsc::UnboundedSender<(RegionId, RegionEpoch, RequestKind)>>>;
 
-fn orders(
-    placement: SchedulerClient,
+fn operator_runner(
+    client: SchedulerClient,
 ) -> (OperatorRunner, mpsc::UnboundedReceiver<(RegionId, RegionEpoch, RequestKind)>) {
     let (sender, proposals) = mpsc::unbounded_channel();
     let sender: Proposals = Arc::new(Mutex::new(sender));
@@ -262,29 +262,31 @@ fn orders(
         let sender = sender.lock().unwrap();
         sender.send((region, epoch, kind)).unwrap();
     };
-    (OperatorRunner::new(placement, Arc::new(admin)), proposals)
+    (OperatorRunner::new(client, Arc::new(admin)), proposals)
 }
 
-fn order(instruction: Instruction) -> Order {
+fn operator_step(instruction: Instruction) -> DispatchedStep {
     let Region { id, epoch, peers, .. } = region();
-    Order { region: id, epoch, leader: peers[0], instruction }
+    DispatchedStep { region: id, epoch, leader: peers[0], instruction }
 }
 
 #[tokio::test]
-async fn a_split_gets_ids_and_is_known_once_it_is_reported() {
-    let running = Running::start(config()).await;
+async fn split_allocates_ids_and_is_visible_once_reported() {
+    let running = TestScheduler::start(config()).await;
     bootstrap(&running.local()).await;
-    for placement in [running.local(), running.remote()] {
-        let (orders, mut proposals) = orders(placement);
+    for client in [running.local(), running.remote()] {
+        let (orders, mut proposals) = operator_runner(client);
         // Invalid and duplicate split keys are dropped, and the remaining keys are sorted.
         let keys: Vec<Bytes> = ["m", "", "d", "m"].map(Bytes::from).to_vec();
         orders.split(region(), keys.clone());
         let from_size = proposals.recv().await.unwrap();
-        orders.carry_out(order(Instruction::Split { keys }));
-        let from_order = proposals.recv().await.unwrap();
-        for (id, epoch, kind) in [from_size, from_order] {
+        orders.execute(operator_step(Instruction::Split { keys }));
+        let from_step = proposals.recv().await.unwrap();
+        for (id, epoch, kind) in [from_size, from_step] {
             assert_eq!((id, epoch), (region().id, region().epoch));
-            let RequestKind::Split { children } = kind else { panic!("expected a split request, got {kind:?}") };
+            let RequestKind::Split { children } = kind else {
+                panic!("expected a split request, got {kind:?}")
+            };
             assert_eq!(
                 children.iter().map(|child| &child.start[..]).collect::<Vec<_>>(),
                 [b"d", b"m"]
@@ -299,23 +301,23 @@ async fn a_split_gets_ids_and_is_known_once_it_is_reported() {
         }
     }
 
-    let placement = running.remote();
+    let client = running.remote();
     let epoch = RegionEpoch { version: 2, ..region().epoch };
     let range =
         |start: &'static str, end: &'static str| KeyRange { start: start.into(), end: end.into() };
     let left = Region { range: range("", "d"), epoch, ..region() };
     let right = Region { id: RegionId(20), range: range("d", ""), epoch, ..region() };
-    placement.report_batch_split(&[left.clone(), right.clone()]).await.unwrap();
-    assert_eq!(placement.region_by_id(left.id).await.unwrap(), Some(left));
-    assert_eq!(placement.region_by_id(right.id).await.unwrap(), Some(right));
-    let stale = placement.ask_batch_split(&region(), 1).await.unwrap_err();
+    client.report_batch_split(&[left.clone(), right.clone()]).await.unwrap();
+    assert_eq!(client.region_by_id(left.id).await.unwrap(), Some(left));
+    assert_eq!(client.region_by_id(right.id).await.unwrap(), Some(right));
+    let stale = client.ask_batch_split(&region(), 1).await.unwrap_err();
     assert_eq!(stale.code, Code::EpochNotMatch, "{stale}");
     running.stop().await;
 }
 
 #[tokio::test]
 async fn admin_operators_reach_the_leader() {
-    let running = Running::start(config()).await;
+    let running = TestScheduler::start(config()).await;
     bootstrap(&running.local()).await;
     let mut reporter = Reporter::start(running.remote(), 1);
     reporter.heartbeats.send(report());

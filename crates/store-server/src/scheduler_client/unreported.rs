@@ -15,16 +15,16 @@ use tokio::sync::Notify;
 use types::{Region, RegionId};
 
 /// The maximum time that a response waits for a split to be reported.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(100);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The set of regions whose split has not been reported to the scheduler yet. Clones share the set.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unreported {
-    inside: Arc<Inside>,
+    inner: Arc<Inner>,
 }
 
 #[derive(Debug, Default)]
-struct Inside {
+struct Inner {
     regions: Mutex<BTreeSet<RegionId>>,
     changed: Notify,
 }
@@ -32,17 +32,17 @@ struct Inside {
 impl Unreported {
     /// Marks the `regions` that resulted from a split as unreported, until the returned guard is
     /// dropped.
-    pub(crate) fn begin(&self, regions: &[Region]) -> Reporting {
+    pub(crate) fn begin(&self, regions: &[Region]) -> ReportGuard {
         let ids: Vec<RegionId> = regions.iter().map(|region| region.id).collect();
         self.lock().extend(&ids);
-        Reporting { unreported: self.clone(), ids }
+        ReportGuard { unreported: self.clone(), ids }
     }
 
     /// Waits until the split of `regions` has been reported, for at most [`WAIT_TIMEOUT`].
     pub(crate) async fn wait(&self, regions: &[Region]) {
-        let known = async {
+        let reported = async {
             loop {
-                let changed = self.inside.changed.notified();
+                let changed = self.inner.changed.notified();
                 if !self.has_any(regions) {
                     return;
                 }
@@ -51,7 +51,7 @@ impl Unreported {
         };
         if self.has_any(regions) {
             // Waiting any longer would cost the client more than a retry with a stale route.
-            let _ = tokio::time::timeout(PATIENCE, known).await;
+            let _ = tokio::time::timeout(WAIT_TIMEOUT, reported).await;
         }
     }
 
@@ -61,25 +61,25 @@ impl Unreported {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeSet<RegionId>> {
-        self.inside.regions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.regions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A guard for a split report that is in flight.
 #[derive(Debug)]
-pub(crate) struct Reporting {
+pub(crate) struct ReportGuard {
     unreported: Unreported,
     ids: Vec<RegionId>,
 }
 
-impl Drop for Reporting {
+impl Drop for ReportGuard {
     fn drop(&mut self) {
         let mut unreported = self.unreported.lock();
         for id in &self.ids {
             unreported.remove(id);
         }
         drop(unreported);
-        self.unreported.inside.changed.notify_waiters();
+        self.unreported.inner.changed.notify_waiters();
     }
 }
 
@@ -94,15 +94,21 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_waits_for_the_report() {
+    fn response_waits_for_split_report() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let _entered = runtime.enter();
         let unreported = Unreported::default();
         let (one, other) = ([region(1)], [region(3)]);
-        assert!(unreported.wait(&one).now_or_never().is_some(), "should not wait without a pending split");
+        assert!(
+            unreported.wait(&one).now_or_never().is_some(),
+            "should not wait without a pending split"
+        );
 
         let report = unreported.begin(&[region(1), region(2)]);
-        assert!(unreported.wait(&other).now_or_never().is_some(), "should not wait for an unrelated split");
+        assert!(
+            unreported.wait(&other).now_or_never().is_some(),
+            "should not wait for an unrelated split"
+        );
         let mut waiter = Box::pin(unreported.wait(&one));
         assert!(waiter.as_mut().now_or_never().is_none());
         drop(report);

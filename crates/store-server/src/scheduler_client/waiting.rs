@@ -24,7 +24,7 @@ use types::Code;
 use super::SchedulerClient;
 
 /// The initial and maximum backoff between attempts.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// The delay before the first log message, and the maximum interval between later ones.
 const REMINDERS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10 * 60));
@@ -36,7 +36,7 @@ const REMINDERS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_
 /// If the store uses TLS, handshake failures are also transient. Both sides reload renewed
 /// certificates at runtime, and a scheduler that stops during the handshake looks like one without
 /// TLS.
-pub fn may_pass(error: &StartError, has_tls: bool) -> bool {
+pub fn is_transient(error: &StartError, has_tls: bool) -> bool {
     match error.code() {
         Code::SchedulerUnreachable | Code::NotBootstrapped | Code::Unsupported => true,
         Code::CertificateRefused | Code::TlsMismatch => has_tls,
@@ -48,16 +48,16 @@ pub fn may_pass(error: &StartError, has_tls: bool) -> bool {
 #[derive(Debug)]
 pub struct Waiting {
     clock: Arc<dyn Clock>,
-    began: Duration,
-    pause: Duration,
+    start: Duration,
+    backoff: Duration,
     reminders: Reminders,
 }
 
 impl Waiting {
     /// Starts the wait at the current time.
     pub fn begin(clock: Arc<dyn Clock>) -> Waiting {
-        let (began, pause) = (clock.monotonic(), PAUSE.0);
-        Waiting { clock, began, pause, reminders: Reminders { next: REMINDERS.0 } }
+        let (start, backoff) = (clock.monotonic(), BACKOFF.0);
+        Waiting { clock, start, backoff, reminders: Reminders { next: REMINDERS.0 } }
     }
 
     /// Waits until the scheduler responds, after startup failed with `error`. The caller should
@@ -72,32 +72,32 @@ impl Waiting {
         error: StartError,
     ) -> Result<(), StartError> {
         let mut probes = serve_probes(config, access, &error).await;
-        let waited = self.until_it_answers(config, access, error).await;
+        let waited = self.wait_for_response(config, access, error).await;
         // Release the status ports, which the next startup attempt will bind.
         probes.shutdown().await;
         waited
     }
 
-    async fn until_it_answers(
+    async fn wait_for_response(
         &mut self,
         config: &Config,
         access: &Access,
         mut error: StartError,
     ) -> Result<(), StartError> {
         loop {
-            let waited = self.clock.monotonic().saturating_sub(self.began);
+            let waited = self.clock.monotonic().saturating_sub(self.start);
             if self.reminders.is_due(waited) {
                 let (waited, code) = (waited.as_secs(), error.code());
                 tracing::warn!(waited_s = waited, %code, "waiting for the scheduler: {error}");
             }
-            tokio::time::sleep(self.pause).await;
-            self.pause = (2 * self.pause).min(PAUSE.1);
+            tokio::time::sleep(self.backoff).await;
+            self.backoff = (2 * self.backoff).min(BACKOFF.1);
             // Use a new client for each attempt, because a host name may now resolve to a different
             // address.
-            let placement = SchedulerClient::remote(&config.scheduler.endpoints, &access.security)?;
-            let asked = placement.cluster_state().await;
-            match asked.map_err(StartError::from) {
-                Err(other) if may_pass(&other, access.security.has_tls()) => error = other,
+            let scheduler = SchedulerClient::remote(&config.scheduler.endpoints, &access.security)?;
+            let result = scheduler.cluster_state().await;
+            match result.map_err(StartError::from) {
+                Err(other) if is_transient(&other, access.security.has_tls()) => error = other,
                 // The next startup attempt will hit any other error again and report it in more
                 // detail.
                 _ => return Ok(()),
@@ -145,19 +145,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reminders_come_ever_less_often() {
+    fn reminder_interval_doubles_up_to_limit() {
         let mut reminders = Reminders { next: REMINDERS.0 };
-        let said: Vec<u64> =
+        let logged_at: Vec<u64> =
             (0..3000).filter(|&seconds| reminders.is_due(Duration::from_secs(seconds))).collect();
-        assert_eq!(said, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 1624, 2224, 2824]);
+        assert_eq!(logged_at, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 1624, 2224, 2824]);
     }
 
     #[test]
-    fn only_what_may_pass_is_waited_for() {
-        assert!(!may_pass(&StartError::new(Code::TlsMismatch, ""), false));
-        let may_pass = |code| may_pass(&StartError::new(code, ""), true);
-        assert!(may_pass(Code::CertificateRefused) && may_pass(Code::TlsMismatch));
-        assert!(may_pass(Code::SchedulerUnreachable) && may_pass(Code::NotBootstrapped));
+    fn only_transient_errors_are_retried() {
+        assert!(!is_transient(&StartError::new(Code::TlsMismatch, ""), false));
+        let transient_with_tls = |code| is_transient(&StartError::new(code, ""), true);
+        assert!(
+            transient_with_tls(Code::CertificateRefused) && transient_with_tls(Code::TlsMismatch)
+        );
+        assert!(
+            transient_with_tls(Code::SchedulerUnreachable)
+                && transient_with_tls(Code::NotBootstrapped)
+        );
         for code in [
             Code::AddressInUse,
             Code::AddressTaken,
@@ -165,7 +170,7 @@ mod tests {
             Code::DataDirMismatch,
             Code::StoreRemoved,
         ] {
-            assert!(!may_pass(code), "{code}");
+            assert!(!transient_with_tls(code), "{code}");
         }
     }
 }

@@ -12,8 +12,8 @@
 //! responses.
 //!
 //! Responses are sent as soon as they are ready. A message carries at most
-//! [`limits::STREAM_ANSWERS_MAX`] responses, and takes no more once it reaches
-//! [`limits::STREAM_ANSWER_BYTES_MAX`] bytes. Clients reject oversized messages, no matter how
+//! [`limits::STREAM_RESPONSES_MAX`] responses, and takes no more once it reaches
+//! [`limits::STREAM_RESPONSE_BYTES_MAX`] bytes. Clients reject oversized messages, no matter how
 //! small the individual responses are.
 //!
 //! A message with very many keys is decoded in parts ([`Batch`]), each of which waits for memory
@@ -38,7 +38,7 @@ use futures_util::{
 };
 use prost::Message as _;
 use proto::{
-    Batch, Part, Room, Rooms,
+    Batch, Part, Permit, StreamPermits,
     kvrpcpb::{self, HealthFeedback},
     tikvpb::{
         BatchCommandsEmptyResponse, BatchCommandsRequest, BatchCommandsResponse,
@@ -46,13 +46,13 @@ use proto::{
         batch_commands_response::{Response, response::Cmd as Reply},
     },
 };
-use rpc::{auth::StreamRights, methods::KvMethod};
+use rpc::{auth::StreamAuthorizer, methods::KvMethod};
 use storage::{Error, View};
 use tonic::Status;
 use types::{RegionError, limits};
 
 use super::unsupported;
-use crate::kv::{KvService, errors::Answer, feedback};
+use crate::kv::{KvService, errors::ErrorResponse, feedback};
 
 type Requests = BoxStream<'static, Result<Batch, Status>>;
 type Pending = Pin<Box<dyn Future<Output = (u64, Reply)> + Send>>;
@@ -64,20 +64,20 @@ pub(crate) struct BatchCommands {
     requests: Requests,
     /// The source of request memory permits. A message holds its permit until all of its commands
     /// have completed.
-    rooms: Rooms,
+    permits: StreamPermits,
     /// The client's permissions, or `None` if it is unrestricted.
-    rights: Option<StreamRights>,
+    permissions: Option<StreamAuthorizer>,
     /// Messages that are waiting for a memory permit to decode their next part.
-    undecoded: FuturesUnordered<BoxFuture<'static, (Message, Room)>>,
+    undecoded: FuturesUnordered<BoxFuture<'static, (Message, Permit)>>,
     /// Set when the client has closed its side, the connection has failed, or the process is
     /// draining.
     ended: bool,
     /// The error that ended the request stream, such as a malformed or oversized message. It is
     /// sent after all responses.
-    broken: Option<Status>,
+    error: Option<Status>,
     /// Commands that are waiting for the disk or the read pool.
     pending: FuturesUnordered<Pending>,
-    ready: Answers,
+    ready: ResponseBuffer,
     /// The time at which the next health feedback is due.
     feedback_at: Duration,
 }
@@ -85,12 +85,12 @@ pub(crate) struct BatchCommands {
 /// The undecoded remainder of a request message, and the memory permit for its bytes.
 struct Message {
     batch: Batch,
-    room: Option<Arc<Room>>,
+    permit: Option<Arc<Permit>>,
 }
 
 /// Responses that are ready to be sent.
 #[derive(Default)]
-struct Answers {
+struct ResponseBuffer {
     ids: Vec<u64>,
     replies: Vec<Response>,
     /// The approximate size of the responses' payloads.
@@ -99,7 +99,7 @@ struct Answers {
     feedback: Option<HealthFeedback>,
 }
 
-impl Answers {
+impl ResponseBuffer {
     fn push(&mut self, id: u64, reply: Option<Reply>) {
         self.bytes += reply.as_ref().map_or(0, size);
         self.ids.push(id);
@@ -107,11 +107,11 @@ impl Answers {
     }
 
     fn is_full(&self) -> bool {
-        self.ids.len() >= limits::STREAM_ANSWERS_MAX || self.is_large()
+        self.ids.len() >= limits::STREAM_RESPONSES_MAX || self.is_large()
     }
 
     fn is_large(&self) -> bool {
-        self.bytes >= limits::STREAM_ANSWER_BYTES_MAX
+        self.bytes >= limits::STREAM_RESPONSE_BYTES_MAX
     }
 
     fn take(&mut self) -> Option<BatchCommandsResponse> {
@@ -152,32 +152,32 @@ impl BatchCommands {
     pub(crate) fn new(
         kv: KvService,
         requests: Requests,
-        rooms: Rooms,
-        rights: Option<StreamRights>,
+        permits: StreamPermits,
+        permissions: Option<StreamAuthorizer>,
     ) -> BatchCommands {
         BatchCommands {
             kv: Arc::new(kv),
             requests,
-            rooms,
-            rights,
+            permits,
+            permissions,
             undecoded: FuturesUnordered::new(),
             ended: false,
-            broken: None,
+            error: None,
             pending: FuturesUnordered::new(),
-            ready: Answers::default(),
+            ready: ResponseBuffer::default(),
             feedback_at: Duration::ZERO,
         }
     }
 
     /// Stops reading requests because of an error. In-flight commands still run to completion, even
     /// if the client has disconnected.
-    fn break_off(&mut self, status: Status) {
+    fn abort(&mut self, status: Status) {
         self.ended = true;
-        self.broken.get_or_insert(status);
+        self.error.get_or_insert(status);
     }
 
     /// Returns true if another request message may be read now.
-    fn reads(&self) -> bool {
+    fn can_read(&self) -> bool {
         !self.ended
             && !self.ready.is_full()
             && self.undecoded.len() < limits::STREAM_MESSAGES_WAITING_MAX
@@ -188,19 +188,20 @@ impl BatchCommands {
     fn on_message(
         &mut self,
         mut message: Message,
-        mut granted: Option<Room>,
+        mut granted: Option<Permit>,
         cx: &mut Context<'_>,
     ) {
         while !message.batch.is_empty() {
-            let mut room = message.room.clone();
+            let mut permit = message.permit.clone();
             if let Some(granted) = granted.take() {
-                room = Some(Arc::new(Box::new((room, granted))));
-            } else if let Some(finding) = self.rooms.for_part(&message.batch) {
-                return self.undecoded.push(Box::pin(async move { (message, finding.await) }));
+                permit = Some(Arc::new(Box::new((permit, granted))));
+            } else if let Some(acquire) = self.permits.for_part(&message.batch) {
+                return self.undecoded.push(Box::pin(async move { (message, acquire.await) }));
             }
-            let started = message.batch.take_part().and_then(|part| self.on_part(part, &room, cx));
+            let started =
+                message.batch.take_part().and_then(|part| self.on_part(part, &permit, cx));
             if let Err(status) = started {
-                return self.break_off(status);
+                return self.abort(status);
             }
         }
     }
@@ -209,17 +210,19 @@ impl BatchCommands {
     fn on_part(
         &mut self,
         part: Part,
-        room: &Option<Arc<Room>>,
+        permit: &Option<Arc<Permit>>,
         cx: &mut Context<'_>,
     ) -> Result<(), Status> {
         match part {
             Part::Commands(batch) => {
-                self.rights.as_ref().map_or(Ok(()), |rights| rights.check(&batch))?;
-                self.on_batch(batch, room, cx);
+                self.permissions
+                    .as_ref()
+                    .map_or(Ok(()), |permissions| permissions.check(&batch))?;
+                self.on_batch(batch, permit, cx);
             }
-            Part::Refused { id, request, reason } => {
+            Part::Rejected { id, request, reason } => {
                 let started =
-                    self.start(id, request.cmd, room, Some(Error::InvalidRequest(reason)));
+                    self.start(id, request.cmd, permit, Some(Error::InvalidRequest(reason)));
                 self.track(id, started, cx);
             }
         }
@@ -230,13 +233,13 @@ impl BatchCommands {
     fn on_batch(
         &mut self,
         batch: BatchCommandsRequest,
-        room: &Option<Arc<Room>>,
+        permit: &Option<Arc<Permit>>,
         cx: &mut Context<'_>,
     ) {
-        let (began, mut gets) = (self.kv.times().now(), 0);
+        let (now, mut gets) = (self.kv.latency().now(), 0);
         let view = self.view_for_gets(&batch);
-        if self.feedback_at <= began {
-            self.feedback_at = began + feedback::INTERVAL;
+        if self.feedback_at <= now {
+            self.feedback_at = now + feedback::INTERVAL;
             self.ready.feedback = Some(self.kv.health());
         }
         let mut ids = batch.request_ids.into_iter();
@@ -252,24 +255,24 @@ impl BatchCommands {
                             gets += 1;
                         }
                         // The get has to wait, for example for a ReadIndex or for memory quota.
-                        None => self.begin(id, Some(Command::RawGet(get)), room, cx),
+                        None => self.begin(id, Some(Command::RawGet(get)), permit, cx),
                     }
                 }
                 // Also attach the feedback to the batch response, which is where clients read it.
                 Some(Command::GetHealthFeedback(_)) => {
                     let health_feedback = Some(self.kv.health());
                     self.ready.feedback = health_feedback;
-                    let answer = kvrpcpb::GetHealthFeedbackResponse {
+                    let response = kvrpcpb::GetHealthFeedbackResponse {
                         health_feedback,
                         ..Default::default()
                     };
-                    self.ready.push(id, Some(Reply::GetHealthFeedback(answer)));
+                    self.ready.push(id, Some(Reply::GetHealthFeedback(response)));
                 }
-                command => self.begin(id, command, room, cx),
+                command => self.begin(id, command, permit, cx),
             }
         }
         if gets > 0 {
-            self.kv.times().record(KvMethod::RawGet, began, gets);
+            self.kv.latency().record(KvMethod::RawGet, now, gets);
         }
     }
 
@@ -293,11 +296,11 @@ impl BatchCommands {
         &mut self,
         id: u64,
         command: Option<Command>,
-        room: &Option<Arc<Room>>,
+        permit: &Option<Arc<Permit>>,
         cx: &mut Context<'_>,
     ) {
-        let refusal = (limits::STREAM_COMMANDS_MAX <= self.pending.len()).then(too_many);
-        let started = self.start(id, command, room, refusal);
+        let rejection = (limits::STREAM_COMMANDS_MAX <= self.pending.len()).then(too_many_commands);
+        let started = self.start(id, command, permit, rejection);
         self.track(id, started, cx);
     }
 
@@ -305,7 +308,7 @@ impl BatchCommands {
     /// complete immediately.
     fn track(&mut self, id: u64, started: Started, cx: &mut Context<'_>) {
         match started {
-            Started::Answered(reply) => self.ready.push(id, reply),
+            Started::Completed(reply) => self.ready.push(id, reply),
             // Send the buffered responses before producing more.
             Started::Pending(future) if self.ready.is_large() => self.pending.push(future),
             Started::Pending(mut future) => match future.as_mut().poll(cx) {
@@ -320,32 +323,33 @@ impl BatchCommands {
         &self,
         id: u64,
         command: Option<Command>,
-        room: &Option<Arc<Room>>,
-        refusal: Option<Error>,
+        permit: &Option<Arc<Permit>>,
+        rejection: Option<Error>,
     ) -> Started {
         macro_rules! dispatch {
             ($($role:ident $method:ident $(as $wire:literal)?: $handler:ident($request:ident) -> $response:ident $(, batch $command:ident)?;)*) => {
                 match command {
                     $($(Some(Command::$command(request)) => {
-                        if let Some(refusal) = &refusal {
-                            return Started::Answered(Some(Reply::$command(Answer::failed(refusal))));
+                        if let Some(rejection) = &rejection {
+                            return Started::Completed(Some(Reply::$command(ErrorResponse::failed(rejection))));
                         }
-                        let (kv, room) = (Arc::clone(&self.kv), room.clone());
+                        let (kv, permit) = (Arc::clone(&self.kv), permit.clone());
                         Started::Pending(Box::pin(async move {
                             let answer = pin!(kv.$handler(request));
-                            let answer = kv.times().timed(KvMethod::$method, answer).await;
+                            let answer = kv.latency().timed(KvMethod::$method, answer).await;
                             let reply = Reply::$command(kv.redacted(answer));
-                            drop(room);
+                            drop(permit);
                             (id, reply)
                         }))
                     })?)*
                     Some(Command::Empty(request)) => {
                         let response = BatchCommandsEmptyResponse { test_id: request.test_id };
-                        Started::Answered(Some(Reply::Empty(response)))
+                        Started::Completed(Some(Reply::Empty(response)))
                     }
-                    Some(command) => Started::Answered(unsupported::refuse(&command)),
-                    // An unknown command gets an empty response, so that the client does not wait for it.
-                    None => Started::Answered(None),
+                    Some(command) => Started::Completed(unsupported::reject(&command)),
+                    // An unknown command gets an empty response, so that the client does not wait
+                    // for it.
+                    None => Started::Completed(None),
                 }
             };
         }
@@ -354,7 +358,7 @@ impl BatchCommands {
 }
 
 /// Returns the error for a command that exceeds the stream's in-flight limit.
-fn too_many() -> Error {
+fn too_many_commands() -> Error {
     let reason = "too many commands in flight on this stream".to_owned();
     RegionError::ServerIsBusy { reason, retry_after: limits::RETRY_READS_AFTER }.into()
 }
@@ -362,7 +366,7 @@ fn too_many() -> Error {
 /// The result of starting a command.
 enum Started {
     /// The command has completed. `None` is the empty response to an unknown command.
-    Answered(Option<Reply>),
+    Completed(Option<Reply>),
     /// The command may have to wait for the disk or the read pool.
     Pending(Pending),
 }
@@ -373,41 +377,41 @@ impl Stream for BatchCommands {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         loop {
-            let mut moved = false;
+            let mut progressed = false;
             if !this.undecoded.is_empty()
-                && let Poll::Ready(Some((message, room))) = this.undecoded.poll_next_unpin(cx)
+                && let Poll::Ready(Some((message, permit))) = this.undecoded.poll_next_unpin(cx)
             {
-                this.on_message(message, Some(room), cx);
-                moved = true;
+                this.on_message(message, Some(permit), cx);
+                progressed = true;
             }
-            while this.reads() {
+            while this.can_read() {
                 match this.requests.poll_next_unpin(cx) {
                     Poll::Ready(Some(Ok(batch))) => {
-                        let room = this.rooms.take().map(Arc::new);
-                        this.on_message(Message { batch, room }, None, cx);
+                        let permit = this.permits.take().map(Arc::new);
+                        this.on_message(Message { batch, permit }, None, cx);
                     }
-                    Poll::Ready(Some(Err(status))) => this.break_off(status),
+                    Poll::Ready(Some(Err(status))) => this.abort(status),
                     Poll::Ready(None) => this.ended = true,
                     Poll::Pending => break,
                 }
-                moved = true;
+                progressed = true;
             }
             while !this.ready.is_full() {
                 match this.pending.poll_next_unpin(cx) {
                     Poll::Ready(Some((id, reply))) => this.ready.push(id, Some(reply)),
                     Poll::Ready(None) | Poll::Pending => break,
                 }
-                moved = true;
+                progressed = true;
             }
-            if let Some(answers) = this.ready.take() {
-                return Poll::Ready(Some(Ok(answers)));
+            if let Some(responses) = this.ready.take() {
+                return Poll::Ready(Some(Ok(responses)));
             }
             if this.ended && this.pending.is_empty() && this.undecoded.is_empty() {
-                return Poll::Ready(this.broken.take().map(Err));
+                return Poll::Ready(this.error.take().map(Err));
             }
             // All pending futures have been polled and will wake this task, so it is safe to wait
             // if there was no progress.
-            if !moved {
+            if !progressed {
                 return Poll::Pending;
             }
         }

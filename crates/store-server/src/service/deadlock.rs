@@ -7,7 +7,7 @@ use proto::deadlock::{
     WaitForEntriesResponse, WaitForEntry, deadlock_server::Deadlock,
 };
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
-use txn::deadlock::{Circle, key_hash};
+use txn::deadlock::{Cycle, key_hash};
 use types::TimeStamp;
 
 use crate::{
@@ -42,42 +42,43 @@ impl Deadlock for DeadlockService {
         &self,
         request: Request<Streaming<DeadlockRequest>>,
     ) -> Result<Response<BoxStream<DeadlockResponse>>, Status> {
-        let (detector, mut watch) = (self.detector.clone(), self.detector.watch());
-        let answers = request.into_inner().filter_map(move |request| {
-            let answer = match request {
+        let (detector, mut session) = (self.detector.clone(), self.detector.session());
+        let responses = request.into_inner().filter_map(move |request| {
+            let reply = match request {
                 Err(status) => Some(Err(status)),
-                Ok(_) if !detector.leads() => {
-                    let message = "this store is not the deadlock detector: it does not lead the first region";
+                Ok(_) if !detector.is_leader() => {
+                    let message = "this store is not the deadlock detector: it does not lead the first \
+                         region";
                     Some(Err(Status::failed_precondition(message)))
                 }
                 Ok(request) => {
                     let edge = request.entry.clone().unwrap_or_default();
                     match request.tp() {
                         DeadlockRequestType::Detect => {
-                            watch.wait(wait(edge.clone())).map(|circle| Ok(response(edge, circle)))
+                            session.wait(wait(edge.clone())).map(|cycle| Ok(response(edge, cycle)))
                         }
                         DeadlockRequestType::CleanUpWaitFor => {
-                            watch.forget(&wait(edge));
+                            session.forget(&wait(edge));
                             None
                         }
                         DeadlockRequestType::CleanUp => {
-                            watch.forget_txn(TimeStamp(edge.txn));
+                            session.forget_txn(TimeStamp(edge.txn));
                             None
                         }
                     }
                 }
             };
-            std::future::ready(answer)
+            std::future::ready(reply)
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 }
 
-fn response(edge: WaitForEntry, circle: Circle) -> DeadlockResponse {
+fn response(edge: WaitForEntry, cycle: Cycle) -> DeadlockResponse {
     DeadlockResponse {
         entry: Some(edge),
-        deadlock_key_hash: key_hash(&circle.key),
-        wait_chain: circle.chain.iter().map(wait_to_proto).collect(),
-        deadlock_key: circle.key,
+        deadlock_key_hash: key_hash(&cycle.key),
+        wait_chain: cycle.chain.iter().map(wait_to_proto).collect(),
+        deadlock_key: cycle.key,
     }
 }

@@ -15,7 +15,7 @@ use std::{
 
 use http::{HeaderName, Request, Response};
 use hyper::body::Incoming;
-use rpc::net::mux::pass_on;
+use rpc::net::mux::forward;
 use tonic::{Status, body::Body, transport::Channel};
 use types::limits;
 
@@ -30,23 +30,23 @@ pub(crate) struct Forwarding(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    placement: SchedulerClient,
+    scheduler: SchedulerClient,
     /// This store's advertised address.
-    own: String,
+    local_address: String,
     /// One cached channel per target address.
     channels: Mutex<BTreeMap<String, Channel>>,
 }
 
 impl Forwarding {
-    pub(crate) fn new(placement: SchedulerClient, own: String) -> Forwarding {
-        Forwarding(Arc::new(Inner { placement, own, channels: Mutex::default() }))
+    pub(crate) fn new(scheduler: SchedulerClient, local_address: String) -> Forwarding {
+        Forwarding(Arc::new(Inner { scheduler, local_address, channels: Mutex::default() }))
     }
 
-    /// Returns the address to forward `request` to, or `None` if it is meant for this store.
+    /// Returns the address to forward `request` to, or `Skip` if it is meant for this store.
     pub(crate) fn target<B>(&self, request: &Request<B>) -> Option<String> {
         let target = request.headers().get(FORWARDED_HOST)?;
         let target = String::from_utf8_lossy(target.as_bytes());
-        (!target.is_empty() && target != self.0.own).then(|| target.into_owned())
+        (!target.is_empty() && target != self.0.local_address).then(|| target.into_owned())
     }
 
     /// Forwards a call to the store at `target`. The forwarding header is removed, so the call is
@@ -61,8 +61,11 @@ impl Forwarding {
             Err(status) => return status.into_http(),
         };
         request.headers_mut().remove(FORWARDED_HOST);
-        pass_on(channel, request).await.unwrap_or_else(|why| {
-            Status::unavailable(format!("cannot forward request to the store at {target}: {why}")).into_http()
+        forward(channel, request).await.unwrap_or_else(|reason| {
+            Status::unavailable(format!(
+                "cannot forward request to the store at {target}: {reason}"
+            ))
+            .into_http()
         })
     }
 
@@ -70,18 +73,16 @@ impl Forwarding {
         if let Some(channel) = self.channels().get(target) {
             return Ok(channel.clone());
         }
-        let known = self.0.placement.stores().await.map_err(|error| {
-            Status::unavailable(format!(
-                "cannot fetch the store list from the scheduler: {error}"
-            ))
+        let stores = self.0.scheduler.stores().await.map_err(|error| {
+            Status::unavailable(format!("cannot fetch the store list from the scheduler: {error}"))
         })?;
-        if !known.iter().any(|(_, address)| address == target) {
-            let why =
+        if !stores.iter().any(|(_, address)| address == target) {
+            let reason =
                 format!("cannot forward request to {target}: it is not a store of this cluster");
-            return Err(Status::invalid_argument(why));
+            return Err(Status::invalid_argument(reason));
         }
-        let security = self.0.placement.security();
-        let channel = client::dial::Way::to(target, limits::TRANSPORT_DIAL_TIMEOUT, security)
+        let security = self.0.scheduler.security();
+        let channel = client::dial::Dialer::to(target, limits::TRANSPORT_DIAL_TIMEOUT, security)
             .map_err(|error| Status::invalid_argument(error.to_string()))?
             .connect_lazy();
         Ok(self.channels().entry(target.to_owned()).or_insert(channel).clone())

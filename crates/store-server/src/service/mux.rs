@@ -55,7 +55,7 @@ impl StoreMux {
     /// The service names that the gRPC health check accepts.
     pub(crate) const SERVICES: &[&str] = &["tikvpb.Tikv", "tinykvpb.TinyKv"];
 
-    fn answer(&self, request: Request<Incoming>) -> ResponseFuture {
+    fn route(&self, request: Request<Incoming>) -> ResponseFuture {
         match service_of(&request) {
             "tikvpb.Tikv" => match self.forwarding.target(&request) {
                 None => Either::Left(self.tikv.clone().call(request)),
@@ -115,9 +115,9 @@ impl Service<Request<Incoming>> for StoreGate {
             return Either::Left(self.0.presence.clone().call(request));
         }
         if let Some(services) = self.0.services.get() {
-            return services.answer(request);
+            return services.route(request);
         }
         let gate = Arc::clone(&self.0);
-        Either::Left(async move { gate.services.wait().await.answer(request).await }.boxed())
+        Either::Left(async move { gate.services.wait().await.route(request).await }.boxed())
     }
 }

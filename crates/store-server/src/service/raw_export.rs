@@ -6,12 +6,12 @@ use std::collections::VecDeque;
 
 use futures_util::{StreamExt, stream};
 use proto::internal::{RawExportPart, RawExportRequest, RawRecord, raw_export_server::RawExport};
-use rpc::{convert, net::acceptor::space_of};
+use rpc::{convert, net::acceptor::check_scope};
 use storage::{KvPair, RawPage, Storage, View};
 use tonic::{Request, Response, Status, codegen::BoxStream};
 use types::{Cf, KeyRange, RequestContext};
 
-use crate::kv::{errors::Answer, reads::Reads};
+use crate::kv::{errors::ErrorResponse, reads::Reads};
 
 /// The size of one part in bytes. It is large enough to amortize the switch to the read pool, and
 /// small enough that a slow reader holds little memory.
@@ -35,14 +35,14 @@ impl RawExport for RawExportService {
         &self,
         request: Request<RawExportRequest>,
     ) -> Result<Response<BoxStream<RawExportPart>>, Status> {
-        space_of(&request)?;
+        check_scope(&request)?;
         let RawExportRequest { context, start_key, end_key } = request.into_inner();
         let context = convert::context(context.as_ref());
         let parts = match self.storage.view_by_index(&context).await {
             Ok(view) => {
                 let range = KeyRange { start: start_key, end: end_key };
-                let left = Cf::ALL.map(|cf| (cf, range.clone())).into();
-                let export = Export { reads: self.reads.clone(), view, context, left };
+                let remaining = Cf::ALL.map(|cf| (cf, range.clone())).into();
+                let export = Export { reads: self.reads.clone(), view, context, remaining };
                 stream::unfold(export, |mut export| async move {
                     let part = export.next().await?;
                     Some((Ok(part), export))
@@ -62,33 +62,33 @@ struct Export {
     view: View,
     context: RequestContext,
     /// The column families and ranges that remain to be read.
-    left: VecDeque<(Cf, KeyRange)>,
+    remaining: VecDeque<(Cf, KeyRange)>,
 }
 
 impl Export {
     async fn next(&mut self) -> Option<RawExportPart> {
-        let (cf, range) = self.left.pop_front()?;
+        let (cf, range) = self.remaining.pop_front()?;
         let (view, context, wanted) = (self.view.clone(), self.context, range.clone());
-        let time = self.reads.time_max();
-        let read = self.reads.run(usize::MAX, time, move |allowed| {
-            view.metered(allowed.meter).raw_page(&context, cf, &wanted, PART_BYTES)
+        let timeout = self.reads.timeout();
+        let read = self.reads.run(usize::MAX, timeout, move |budget| {
+            view.metered(budget.meter).raw_page(&context, cf, &wanted, PART_BYTES)
         });
-        let RawPage { pairs, goes_on } = match read.await {
+        let RawPage { pairs, has_more } = match read.await {
             // Parts are small, so release the memory reservation right away.
             Ok((page, _)) => page,
             Err(error) => {
-                self.left.clear();
+                self.remaining.clear();
                 return Some(RawExportPart::failed(&error));
             }
         };
-        if let (true, Some((last, _))) = (goes_on, pairs.last()) {
+        if let (true, Some((last, _))) = (has_more, pairs.last()) {
             let start = [&last.key[..], &[0]].concat().into();
-            self.left.push_front((cf, KeyRange { start, end: range.end }));
+            self.remaining.push_front((cf, KeyRange { start, end: range.end }));
         }
         Some(RawExportPart {
             cf: cf.name().to_owned(),
             records: pairs.into_iter().map(record).collect(),
-            is_last: self.left.is_empty(),
+            is_last: self.remaining.is_empty(),
             ..RawExportPart::default()
         })
     }

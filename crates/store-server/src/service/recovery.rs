@@ -32,29 +32,34 @@ impl RecoveryService {
     /// Rejects a request that is addressed to another cluster. A cluster ID of 0 matches any
     /// cluster.
     fn check_cluster(&self, cluster_id: u64) -> Result<(), Status> {
-        let own = self.storage.ident().cluster_id;
-        if cluster_id == 0 || cluster_id == own.0 {
+        let local_id = self.storage.ident().cluster_id;
+        if cluster_id == 0 || cluster_id == local_id.0 {
             Ok(())
         } else {
-            let message = format!("this store belongs to cluster {own}, but the request is for cluster {cluster_id}");
+            let message = format!(
+                "this store belongs to cluster {local_id}, but the request is for cluster \
+                 {cluster_id}"
+            );
             Err(Status::failed_precondition(message))
         }
     }
 
     /// Submits a recovery request for a region. Returns once the recovery has started.
-    async fn order(
+    async fn recover(
         &self,
-        order: RegionOrder,
+        request: RegionOrder,
         kind: impl FnOnce(Region) -> RequestKind,
     ) -> Result<Response<OrderTaken>, Status> {
-        self.check_cluster(order.cluster_id)?;
-        let (Some(region), Some(epoch)) = (order.region, order.epoch) else {
-            return Err(Status::invalid_argument("recovery request is missing the region or its epoch"));
+        self.check_cluster(request.cluster_id)?;
+        let (Some(region), Some(epoch)) = (request.region, request.epoch) else {
+            return Err(Status::invalid_argument(
+                "recovery request is missing the region or its epoch",
+            ));
         };
         let (region, epoch) = (convert::region(region), convert::epoch(&epoch));
         tracing::warn!(region = region.id.0, %epoch, after = %region.epoch, "starting unsafe recovery of region without quorum");
-        let begun = self.storage.recover_region(region.id, epoch, kind(region)).await;
-        match begun {
+        let result = self.storage.recover_region(region.id, epoch, kind(region)).await;
+        match result {
             Ok(()) => Ok(Response::new(OrderTaken {})),
             Err(error) => Err(Status::unknown(format!("{error} [{}]", error.code()))),
         }
@@ -66,14 +71,14 @@ impl StoreRecovery for RecoveryService {
         &self,
         request: Request<RegionOrder>,
     ) -> Result<Response<OrderTaken>, Status> {
-        self.order(request.into_inner(), |region| RequestKind::GoOnAlone { region }).await
+        self.recover(request.into_inner(), |region| RequestKind::ForceLeader { region }).await
     }
 
     async fn begin_empty(
         &self,
         request: Request<RegionOrder>,
     ) -> Result<Response<OrderTaken>, Status> {
-        self.order(request.into_inner(), |region| RequestKind::BeginEmpty { region }).await
+        self.recover(request.into_inner(), |region| RequestKind::CreateEmpty { region }).await
     }
 
     async fn take_inventory(
@@ -82,8 +87,8 @@ impl StoreRecovery for RecoveryService {
     ) -> Result<Response<BoxStream<InventoryPart>>, Status> {
         self.check_cluster(request.get_ref().cluster_id)?;
         let storage = self.storage.clone();
-        let taken = tokio::task::spawn_blocking(move || storage.inventory()).await;
-        let inventory = match taken {
+        let result = tokio::task::spawn_blocking(move || storage.inventory()).await;
+        let inventory = match result {
             Ok(Ok(inventory)) => inventory,
             Ok(Err(error)) => {
                 let text = convert::with_remedy(&error.to_string(), error.code());

@@ -26,7 +26,7 @@ pub(crate) fn router(
     storage: Storage,
     engine: Arc<dyn Engine>,
 ) -> Router {
-    let shown = config.to_json();
+    let config_json = config.to_json();
     let status = move || {
         let ident = *storage.ident();
         let regions = storage.regions().len();
@@ -42,20 +42,21 @@ pub(crate) fn router(
     };
     // Clients read TiKV's numeric `storage.api-version` setting from this endpoint.
     let config = move || {
-        let mut shown = shown.clone();
+        let mut config_json = config_json.clone();
         let version = match config.storage.api {
             types::ApiMode::V1 | types::ApiMode::V1Ttl => 1,
             types::ApiMode::V2 => 2,
         };
-        if let Some(storage) = shown.get_mut("storage").and_then(|storage| storage.as_object_mut())
+        if let Some(storage) =
+            config_json.get_mut("storage").and_then(|storage| storage.as_object_mut())
         {
             storage.insert("api-version".to_owned(), version.into());
             storage.insert("enable-ttl".to_owned(), config.storage.api.has_ttl().into());
         }
-        async move { Json(shown) }
+        async move { Json(config_json) }
     };
-    let under_way = Arc::new(Mutex::new(()));
-    let compact = move || compact(Arc::clone(&engine), Arc::clone(&under_way));
+    let compaction_lock = Arc::new(Mutex::new(()));
+    let compact = move || compact(Arc::clone(&engine), Arc::clone(&compaction_lock));
     probes::router(probes)
         .route("/status", get(status))
         .route("/config", get(config))
@@ -64,12 +65,12 @@ pub(crate) fn router(
 
 /// Compacts all data in the engine and responds when it is done. The compaction continues if the
 /// client disconnects. Only one manual compaction can run at a time.
-async fn compact(engine: Arc<dyn Engine>, under_way: Arc<Mutex<()>>) -> Response {
-    let Ok(turn) = under_way.try_lock_owned() else {
+async fn compact(engine: Arc<dyn Engine>, compaction_lock: Arc<Mutex<()>>) -> Response {
+    let Ok(guard) = compaction_lock.try_lock_owned() else {
         return (StatusCode::CONFLICT, "a compaction is already in progress\n").into_response();
     };
     let compacted = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
+        let _guard = guard;
         let before = engine.statistics().disk_bytes;
         engine.compact().map(|()| (before, engine.statistics().disk_bytes))
     });

@@ -7,15 +7,15 @@
 use std::pin::pin;
 
 use proto::{
-    Batch, Rooms, kvrpcpb,
+    Batch, StreamPermits, kvrpcpb,
     tikvpb::{BatchCommandsResponse, tikv_server::Tikv},
 };
 use rpc::{
-    auth::StreamRights,
+    auth::StreamAuthorizer,
     convert::key_range,
     methods::KvMethod,
     net::{
-        acceptor::{Caller, space_of},
+        acceptor::{Caller, check_scope},
         listen::{self, Phase},
     },
 };
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
 use super::batch_commands::BatchCommands;
-use crate::kv::{KvService, errors::Answer};
+use crate::kv::{KvService, errors::ErrorResponse};
 
 /// A store's implementation of the TiKV client API.
 #[derive(Clone, Debug)]
@@ -54,10 +54,10 @@ macro_rules! service {
                     &self,
                     request: Request<messages::$request>,
                 ) -> Result<Response<messages::$response>, Status> {
-                    space_of(&request)?;
+                    check_scope(&request)?;
                     let kv = self.kv.for_caller(&request);
-                    let answer = kv.$handler(request.into_inner());
-                    kv.redacted(kv.times().timed(KvMethod::$method, pin!(answer)).await).into_unary()
+                    let response = kv.$handler(request.into_inner());
+                    kv.redacted(kv.latency().timed(KvMethod::$method, pin!(response)).await).into_unary()
                 }
             )*
 
@@ -86,14 +86,14 @@ macro_rules! service {
                 request: Request<Streaming<Batch>>,
             ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
                 let caller = request.extensions().get::<Caller>().filter(|caller| caller.has_limits());
-                let rights = caller.cloned().map(StreamRights::new);
-                let kv = match rights.as_ref().and_then(StreamRights::limits) {
-                    Some(limits) => self.kv.within(limits.clone()),
+                let authorizer = caller.cloned().map(StreamAuthorizer::new);
+                let kv = match authorizer.as_ref().and_then(StreamAuthorizer::limits) {
+                    Some(limits) => self.kv.with_limits(limits.clone()),
                     None => self.kv.clone(),
                 };
-                let rooms = request.extensions().get::<Rooms>().cloned().unwrap_or_default();
+                let permits = request.extensions().get::<StreamPermits>().cloned().unwrap_or_default();
                 let requests = listen::while_running(request.into_inner(), &self.phase);
-                Ok(Response::new(Box::pin(BatchCommands::new(kv, requests, rooms, rights))))
+                Ok(Response::new(Box::pin(BatchCommands::new(kv, requests, permits, authorizer))))
             }
         }
     };

@@ -16,7 +16,7 @@ use rpc::methods::KvMethod;
 use tonic::{Request, Response, Status};
 use txn::commands::TtlRule;
 
-use crate::kv::{KvService, errors::Answer, txn::OnMissing};
+use crate::kv::{KvService, errors::ErrorResponse, txn::OnMissing};
 
 /// A store's implementation of the TinyKV course API.
 #[derive(Clone, Debug)]
@@ -37,24 +37,24 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::RawGetRequest>,
     ) -> Result<Response<kvrpcpb::RawGetResponse>, Status> {
-        let answer = self.kv.raw_get(request.into_inner());
-        self.kv.times().timed(KvMethod::RawGet, pin!(answer)).await.into_unary()
+        let response = self.kv.raw_get(request.into_inner());
+        self.kv.latency().timed(KvMethod::RawGet, pin!(response)).await.into_unary()
     }
 
     async fn raw_put(
         &self,
         request: Request<kvrpcpb::RawPutRequest>,
     ) -> Result<Response<kvrpcpb::RawPutResponse>, Status> {
-        let answer = self.kv.raw_put(request.into_inner());
-        self.kv.times().timed(KvMethod::RawPut, pin!(answer)).await.into_unary()
+        let response = self.kv.raw_put(request.into_inner());
+        self.kv.latency().timed(KvMethod::RawPut, pin!(response)).await.into_unary()
     }
 
     async fn raw_delete(
         &self,
         request: Request<kvrpcpb::RawDeleteRequest>,
     ) -> Result<Response<kvrpcpb::RawDeleteResponse>, Status> {
-        let answer = self.kv.raw_delete(request.into_inner());
-        self.kv.times().timed(KvMethod::RawDelete, pin!(answer)).await.into_unary()
+        let response = self.kv.raw_delete(request.into_inner());
+        self.kv.latency().timed(KvMethod::RawDelete, pin!(response)).await.into_unary()
     }
 
     async fn raw_scan(
@@ -62,14 +62,14 @@ impl TinyKv for TinyKvService {
         request: Request<kvrpc::RawScanRequest>,
     ) -> Result<Response<kvrpc::RawScanResponse>, Status> {
         let request = request.into_inner();
-        let answer = self.kv.raw_scan(kvrpcpb::RawScanRequest {
+        let response = self.kv.raw_scan(kvrpcpb::RawScanRequest {
             context: request.context,
             start_key: request.start_key,
             limit: request.limit,
             cf: request.cf,
             ..kvrpcpb::RawScanRequest::default()
         });
-        let scanned = self.kv.times().timed(KvMethod::RawScan, pin!(answer)).await;
+        let scanned = self.kv.latency().timed(KvMethod::RawScan, pin!(response)).await;
         // TiKV's response carries an error as a pair with an abort. Move it to the `error` field of
         // the course's response.
         let (failed, kvs): (Vec<_>, Vec<_>) =
@@ -87,8 +87,8 @@ impl TinyKv for TinyKvService {
         request: Request<kvrpcpb::GetRequest>,
     ) -> Result<Response<kvrpcpb::GetResponse>, Status> {
         let kv = self.kv.for_caller(&request);
-        let answer = kv.kv_get(request.into_inner());
-        self.kv.times().timed(KvMethod::KvGet, pin!(answer)).await.into_unary()
+        let response = kv.kv_get(request.into_inner());
+        self.kv.latency().timed(KvMethod::KvGet, pin!(response)).await.into_unary()
     }
 
     async fn kv_scan(
@@ -96,8 +96,8 @@ impl TinyKv for TinyKvService {
         request: Request<kvrpcpb::ScanRequest>,
     ) -> Result<Response<kvrpcpb::ScanResponse>, Status> {
         let kv = self.kv.for_caller(&request);
-        let answer = kv.kv_scan(request.into_inner());
-        self.kv.times().timed(KvMethod::KvScan, pin!(answer)).await.into_unary()
+        let response = kv.kv_scan(request.into_inner());
+        self.kv.latency().timed(KvMethod::KvScan, pin!(response)).await.into_unary()
     }
 
     async fn kv_prewrite(
@@ -106,18 +106,18 @@ impl TinyKv for TinyKvService {
     ) -> Result<Response<kvrpcpb::PrewriteResponse>, Status> {
         let mut request = request.into_inner();
         for mutation in &mut request.mutations {
-            mutation.op = op_of_the_course(mutation.op);
+            mutation.op = op_from_course(mutation.op);
         }
-        let answer = self.kv.kv_prewrite(request);
-        self.kv.times().timed(KvMethod::KvPrewrite, pin!(answer)).await.into_unary()
+        let response = self.kv.kv_prewrite(request);
+        self.kv.latency().timed(KvMethod::KvPrewrite, pin!(response)).await.into_unary()
     }
 
     async fn kv_commit(
         &self,
         request: Request<kvrpcpb::CommitRequest>,
     ) -> Result<Response<kvrpcpb::CommitResponse>, Status> {
-        let answer = self.kv.commit(request.into_inner(), self.on_missing);
-        self.kv.times().timed(KvMethod::KvCommit, pin!(answer)).await.into_unary()
+        let response = self.kv.commit(request.into_inner(), self.on_missing);
+        self.kv.latency().timed(KvMethod::KvCommit, pin!(response)).await.into_unary()
     }
 
     async fn kv_check_txn_status(
@@ -126,7 +126,7 @@ impl TinyKv for TinyKvService {
     ) -> Result<Response<kvrpc::CheckTxnStatusResponse>, Status> {
         let kv = self.kv.for_caller(&request);
         let request = request.into_inner();
-        let answer = kv.check_txn_status(
+        let response = kv.check_txn_status(
             kvrpcpb::CheckTxnStatusRequest {
                 context: request.context,
                 primary_key: request.primary_key,
@@ -139,13 +139,13 @@ impl TinyKv for TinyKvService {
             },
             TtlRule::TinyKv,
         );
-        let status = self.kv.times().timed(KvMethod::KvCheckTxnStatus, pin!(answer)).await;
+        let status = self.kv.latency().timed(KvMethod::KvCheckTxnStatus, pin!(response)).await;
         if let Some(error) = &status.error {
             // The course's response has no error field.
             return Err(Status::failed_precondition(format!("{error:?}")));
         }
-        status.into_unary().map(|answer| {
-            let status = answer.into_inner();
+        status.into_unary().map(|response| {
+            let status = response.into_inner();
             Response::new(kvrpc::CheckTxnStatusResponse {
                 region_error: status.region_error,
                 lock_ttl: status.lock_ttl,
@@ -159,8 +159,8 @@ impl TinyKv for TinyKvService {
         &self,
         request: Request<kvrpcpb::BatchRollbackRequest>,
     ) -> Result<Response<kvrpcpb::BatchRollbackResponse>, Status> {
-        let answer = self.kv.kv_batch_rollback(request.into_inner());
-        self.kv.times().timed(KvMethod::KvBatchRollback, pin!(answer)).await.into_unary()
+        let response = self.kv.kv_batch_rollback(request.into_inner());
+        self.kv.latency().timed(KvMethod::KvBatchRollback, pin!(response)).await.into_unary()
     }
 
     async fn kv_resolve_lock(
@@ -168,8 +168,8 @@ impl TinyKv for TinyKvService {
         request: Request<kvrpcpb::ResolveLockRequest>,
     ) -> Result<Response<kvrpcpb::ResolveLockResponse>, Status> {
         let kv = self.kv.for_caller(&request);
-        let answer = kv.kv_resolve_lock(request.into_inner());
-        self.kv.times().timed(KvMethod::KvResolveLock, pin!(answer)).await.into_unary()
+        let response = kv.kv_resolve_lock(request.into_inner());
+        self.kv.latency().timed(KvMethod::KvResolveLock, pin!(response)).await.into_unary()
     }
 
     async fn coprocessor(
@@ -177,14 +177,14 @@ impl TinyKv for TinyKvService {
         request: Request<coprocessor::Request>,
     ) -> Result<Response<coprocessor::Response>, Status> {
         let kv = self.kv.for_caller(&request);
-        let answer = kv.coprocessor(request.into_inner());
-        self.kv.times().timed(KvMethod::Coprocessor, pin!(answer)).await.into_unary()
+        let response = kv.coprocessor(request.into_inner());
+        self.kv.latency().timed(KvMethod::Coprocessor, pin!(response)).await.into_unary()
     }
 }
 
 /// Converts a mutation's `op` from the course's numbering to TiKV's. The values of Rollback and
 /// Lock are swapped.
-fn op_of_the_course(op: i32) -> i32 {
+fn op_from_course(op: i32) -> i32 {
     match kvrpcpb::Op::try_from(op) {
         Ok(kvrpcpb::Op::Lock) => kvrpcpb::Op::Rollback.into(),
         Ok(kvrpcpb::Op::Rollback) => kvrpcpb::Op::Lock.into(),

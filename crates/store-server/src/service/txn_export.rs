@@ -5,17 +5,17 @@ use std::pin::pin;
 
 use engine::Snapshot;
 use proto::internal::{WrittenRequest, WrittenResponse, txn_export_server::TxnExport};
-use rpc::net::acceptor::space_of;
-use storage::Wanted;
+use rpc::net::acceptor::check_scope;
+use storage::ReadTarget;
 use tonic::{Request, Response, Status};
 use txn::Read;
 use types::{KeyRange, Region, RegionError, TimeStamp, limits};
 
-use crate::kv::{KvService, errors::Answer, reads::Allowed};
+use crate::kv::{KvService, errors::ErrorResponse, reads::ReadBudget};
 
 /// The maximum number of keys per response. The caller then reads their values, and holds the keys
 /// and values in memory.
-const KEYS: usize = 1024;
+const KEYS_PER_RESPONSE: usize = 1024;
 
 /// A store's transactional export service.
 #[derive(Clone, Debug)]
@@ -26,20 +26,22 @@ impl TxnExport for TxnExportService {
         &self,
         request: Request<WrittenRequest>,
     ) -> Result<Response<WrittenResponse>, Status> {
-        space_of(&request)?;
+        check_scope(&request)?;
         let kv = self.0.for_caller(&request);
         let WrittenRequest { context, start_key, end_key, since, until } = request.into_inner();
         let range = KeyRange { start: start_key, end: end_key };
-        let (wanted, asked) = (Wanted::Range(&range), range.clone());
-        let read =
-            move |_: &Allowed<'_>, _: &Read<'_>, snapshot: &dyn Snapshot, region: &Region| {
-                let range = asked.intersect(&storage::user_range(region));
-                txn::written(snapshot, &range, TimeStamp(since), TimeStamp(until), KEYS)
-            };
+        let (wanted, requested) = (ReadTarget::Range(&range), range.clone());
+        let read = move |_: &ReadBudget<'_>,
+                         _: &Read<'_>,
+                         snapshot: &dyn Snapshot,
+                         region: &Region| {
+            let range = requested.intersect(&storage::user_range(region));
+            txn::written(snapshot, &range, TimeStamp(since), TimeStamp(until), KEYS_PER_RESPONSE)
+        };
         // Treat this as a read at `until`, so that any transaction that can still commit at or
         // below `until` is visible here.
         let found = kv.read_as_of(context, until, wanted, read);
-        WrittenResponse::into_unary(match self.0.known(pin!(found)).await {
+        WrittenResponse::into_unary(match self.0.await_split_reports(pin!(found)).await {
             Ok((Ok(found), _)) => WrittenResponse {
                 keys: found.keys,
                 others: found.others,

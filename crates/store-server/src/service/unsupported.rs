@@ -18,7 +18,7 @@ use types::Code;
 use rpc::convert::with_remedy;
 
 /// Builds the response to an unsupported `command`. Returns `None` if the command is unknown.
-pub(crate) fn refuse(command: &Command) -> Option<Reply> {
+pub(crate) fn reject(command: &Command) -> Option<Reply> {
     let pipelined = || KeyError {
         abort: with_remedy("pipelined transactions are not supported", Code::Unsupported),
         ..KeyError::default()
@@ -33,13 +33,13 @@ pub(crate) fn refuse(command: &Command) -> Option<Reply> {
             Reply::BufferBatchGet(BufferBatchGetResponse { error, ..Default::default() })
         }
         Command::PrepareFlashbackToVersion(_) => {
-            let answer =
+            let response =
                 PrepareFlashbackToVersionResponse { error: flashback(), ..Default::default() };
-            Reply::PrepareFlashbackToVersion(answer)
+            Reply::PrepareFlashbackToVersion(response)
         }
         Command::FlashbackToVersion(_) => {
-            let answer = FlashbackToVersionResponse { error: flashback(), ..Default::default() };
-            Reply::FlashbackToVersion(answer)
+            let response = FlashbackToVersionResponse { error: flashback(), ..Default::default() };
+            Reply::FlashbackToVersion(response)
         }
         // This is only a hint about a transaction's status, which the store can determine itself.
         // Acknowledge it.

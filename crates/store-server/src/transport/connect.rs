@@ -20,7 +20,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use client::dial::{Way, innermost};
+use client::dial::{Dialer, innermost};
 use futures_util::{
     Stream,
     future::{Either, select},
@@ -36,7 +36,7 @@ use types::{Code, StoreId, limits};
 use super::{
     Addresses, Shared,
     counters::{Counter, Counters},
-    outbox::{MESSAGES_KEPT, Outbox},
+    outbox::{Outbox, RETAINED_CAPACITY},
     wire,
 };
 
@@ -57,7 +57,7 @@ pub(super) struct Connection {
 
 /// The reason that a connection ended.
 #[derive(Debug)]
-enum Ended {
+enum Disconnect {
     /// The connection could not be established.
     NotConnected(String),
     /// The stream failed or was closed after being connected for the given duration.
@@ -86,37 +86,37 @@ impl Connection {
     pub(super) async fn run(mut self) {
         let (shared, outbox) = (self.shared.clone(), self.outbox.clone());
         let stopped = pin!(shared.stopped());
-        select(stopped, pin!(self.carry())).await;
-        outbox.shut(&shared.counters);
+        select(stopped, pin!(self.send_loop())).await;
+        outbox.close(&shared.counters);
     }
 
-    async fn carry(&mut self) {
+    async fn send_loop(&mut self) {
         loop {
             self.outbox.open();
             self.outbox.wait().await;
-            let ended = self.connect_and_send().await;
-            self.outbox.shut(&self.shared.counters);
+            let disconnect = self.connect_and_send().await;
+            self.outbox.close(&self.shared.counters);
             self.shared.counters.add(Counter::Disconnects, 1);
-            self.learn(&ended);
-            self.tell_lost();
-            let heard = pin!(self.outbox.wait_until_heard());
-            select(heard, pin!(sleep(self.backoff.next()))).await;
-            self.tell_lost();
+            self.on_disconnect(&disconnect);
+            self.report_unreachable();
+            let alive = pin!(self.outbox.wait_until_alive());
+            select(alive, pin!(sleep(self.backoff.next()))).await;
+            self.report_unreachable();
         }
     }
 
     /// Updates the backoff and marks the address as stale, depending on how the connection ended.
     /// Logs the error unless it is a repeat.
-    fn learn(&mut self, ended: &Ended) {
-        let problem = match ended {
-            Ended::NotConnected(problem) => {
+    fn on_disconnect(&mut self, disconnect: &Disconnect) {
+        let problem = match disconnect {
+            Disconnect::NotConnected(problem) => {
                 self.is_stale = true;
                 problem.clone()
             }
-            Ended::Broken(status, lasted) => {
-                if is_refusal(status) {
+            Disconnect::Broken(status, lasted) => {
+                if is_rejection(status) {
                     self.is_stale = true;
-                    self.backoff.go_to_max();
+                    self.backoff.set_to_max();
                 } else if limits::TRANSPORT_RETRY_MAX <= *lasted {
                     self.backoff.reset();
                     self.logged = None;
@@ -131,24 +131,24 @@ impl Connection {
         }
     }
 
-    async fn connect_and_send(&mut self) -> Ended {
+    async fn connect_and_send(&mut self) -> Disconnect {
         let channel = match self.connect().await {
             Ok(channel) => channel,
-            Err(problem) => return Ended::NotConnected(problem),
+            Err(problem) => return Disconnect::NotConnected(problem),
         };
-        let began = Instant::now();
+        let start = Instant::now();
         let mut client = StoreTransportClient::new(channel);
         let hello = self.shared.hello(self.outbox.store());
         let batches = Batches::new(self.outbox.clone(), self.shared.counters.clone(), hello);
         // The call returns only when the stream ends. Until then, periodically report messages
         // dropped from a full queue.
         let call = pin!(client.messages(batches));
-        let status = match select(call, pin!(self.tell_what_is_lost())).await {
+        let status = match select(call, pin!(self.report_unreachable_loop())).await {
             Either::Left((Ok(_), _)) => Status::unavailable("remote store stopped"),
             Either::Left((Err(status), _)) => status,
             Either::Right((never, _)) => match never {},
         };
-        Ended::Broken(status, began.elapsed())
+        Disconnect::Broken(status, start.elapsed())
     }
 
     async fn connect(&mut self) -> Result<Channel, String> {
@@ -156,7 +156,7 @@ impl Connection {
             match self.addresses.address(self.outbox.store()).await {
                 Ok(address) => self.address = Some(address),
                 // The scheduler is unavailable, so try the last known address.
-                Err(error) if is_away(error.code) && self.address.is_some() => {}
+                Err(error) if is_scheduler_unavailable(error.code) && self.address.is_some() => {}
                 Err(error) => return Err(error.to_string()),
             }
             self.is_stale = false;
@@ -165,16 +165,16 @@ impl Connection {
         dial(address, &self.addresses.security()).await
     }
 
-    async fn tell_what_is_lost(&self) -> std::convert::Infallible {
+    async fn report_unreachable_loop(&self) -> std::convert::Infallible {
         loop {
             self.outbox.wait_for_lost().await;
-            self.tell_lost();
+            self.report_unreachable();
             sleep(limits::TRANSPORT_RETRY_MAX / 4).await;
         }
     }
 
     /// Tells local peers which remote peers their messages failed to reach.
-    fn tell_lost(&self) {
+    fn report_unreachable(&self) {
         let lost = self.outbox.take_lost();
         let Some(running) = self.shared.running() else { return };
         for (region, peer) in lost {
@@ -189,14 +189,14 @@ impl Connection {
 /// Returns a description of the failure if the address is invalid, or if connecting fails or times
 /// out.
 pub(super) async fn dial(address: &str, security: &Security) -> Result<Channel, String> {
-    let way = Way::to(address, limits::TRANSPORT_DIAL_TIMEOUT, security)
+    let target = Dialer::to(address, limits::TRANSPORT_DIAL_TIMEOUT, security)
         .map_err(|error| error.to_string())?
         .with(|endpoint| {
             endpoint
                 .http2_keep_alive_interval(limits::TRANSPORT_PING_INTERVAL)
                 .keep_alive_timeout(limits::TRANSPORT_PING_INTERVAL)
         });
-    match timeout(limits::TRANSPORT_DIAL_TIMEOUT, way.connect()).await {
+    match timeout(limits::TRANSPORT_DIAL_TIMEOUT, target.connect()).await {
         Ok(Ok(channel)) => Ok(channel),
         Ok(Err(error)) => Err(innermost(&error)),
         Err(_) => Err("connection attempt timed out".to_owned()),
@@ -204,13 +204,13 @@ pub(super) async fn dial(address: &str, security: &Security) -> Result<Channel, 
 }
 
 /// Returns true if `code` means that the scheduler could not be reached.
-fn is_away(code: Code) -> bool {
+fn is_scheduler_unavailable(code: Code) -> bool {
     matches!(code, Code::SchedulerUnreachable | Code::TlsMismatch | Code::CertificateRefused)
 }
 
 /// Returns true if the receiver rejected the stream because it is a different store or is
 /// incompatible with this one.
-fn is_refusal(status: &Status) -> bool {
+fn is_rejection(status: &Status) -> bool {
     matches!(status.code(), GrpcCode::FailedPrecondition | GrpcCode::Unimplemented)
 }
 
@@ -232,12 +232,12 @@ impl Batches {
 
     fn encode(&mut self) -> Bytes {
         self.counters.add(Counter::Sent, self.messages.len() as u64);
-        let room = self.messages.iter().map(wire::weight).sum();
-        let mut payload = Vec::with_capacity(room);
+        let capacity = self.messages.iter().map(wire::weight).sum();
+        let mut payload = Vec::with_capacity(capacity);
         for message in self.messages.drain(..) {
             wire::put(message, &mut payload);
         }
-        self.messages.shrink_to(MESSAGES_KEPT);
+        self.messages.shrink_to(RETAINED_CAPACITY);
         self.counters.add(Counter::SentBatches, 1);
         self.counters.add(Counter::SentBytes, payload.len() as u64);
         payload.into()
@@ -274,7 +274,7 @@ impl Backoff {
         self.next = limits::TRANSPORT_RETRY_MIN;
     }
 
-    fn go_to_max(&mut self) {
+    fn set_to_max(&mut self) {
         self.next = limits::TRANSPORT_RETRY_MAX;
     }
 
@@ -302,18 +302,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_grow_to_their_limit_and_differ() {
+    fn backoff_doubles_up_to_limit_with_jitter() {
         let mut backoff = Backoff::new(Rng::new(1));
         let waits: Vec<Duration> = (0..8).map(|_| backoff.next()).collect();
         for (number, wait) in waits.iter().enumerate() {
-            let most =
+            let limit =
                 (limits::TRANSPORT_RETRY_MIN * (1 << number)).min(limits::TRANSPORT_RETRY_MAX);
-            assert!(most / 2 <= *wait && *wait <= most, "{waits:?}");
+            assert!(limit / 2 <= *wait && *wait <= limit, "{waits:?}");
         }
         assert_ne!(waits[6], waits[7]);
         backoff.reset();
         assert!(backoff.next() <= limits::TRANSPORT_RETRY_MIN);
-        backoff.go_to_max();
+        backoff.set_to_max();
         assert!(limits::TRANSPORT_RETRY_MAX / 2 <= backoff.next());
     }
 }

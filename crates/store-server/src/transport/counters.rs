@@ -26,10 +26,10 @@ pub(crate) enum Counter {
     /// Received messages dropped because the raftstore could not accept them.
     ReceivedDropped,
     /// Batches and snapshot parts received with a checksum mismatch.
-    Damaged,
+    Corrupt,
     /// Incoming streams rejected because of a wrong cluster, store or protocol version, or a
     /// malformed message.
-    Refused,
+    Rejected,
     /// Outgoing streams that disconnected or failed to connect.
     Disconnects,
     /// Snapshots sent successfully.

@@ -22,18 +22,18 @@ use super::{Shared, wire};
 
 /// The maximum number of senders to track. For any further senders, rejections are not logged and
 /// incarnations are not compared.
-const REMEMBERED: usize = 1000;
+const TRACKED_SENDERS_MAX: usize = 1000;
 
 /// The store process that sends on a stream.
 #[derive(Debug)]
-pub(super) struct Speaker {
+pub(super) struct RemoteStore {
     pub(super) store: StoreId,
     incarnation: u64,
     /// The newest incarnation of this store that has connected.
     latest: Arc<AtomicU64>,
 }
 
-impl Speaker {
+impl RemoteStore {
     /// Checks that no newer incarnation of the sending store has connected.
     ///
     /// # Errors
@@ -49,23 +49,23 @@ impl Speaker {
 
 /// The newest known incarnation of each sending store.
 #[derive(Debug, Default)]
-pub(super) struct Speakers(Mutex<BTreeMap<StoreId, Arc<AtomicU64>>>);
+pub(super) struct RemoteStores(Mutex<BTreeMap<StoreId, Arc<AtomicU64>>>);
 
-impl Speakers {
-    fn hear(&self, store: StoreId, incarnation: u64) -> Speaker {
+impl RemoteStores {
+    fn register(&self, store: StoreId, incarnation: u64) -> RemoteStore {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let latest = match known.get(&store) {
             Some(latest) => Arc::clone(latest),
             None => {
                 let latest = Arc::new(AtomicU64::new(0));
-                if known.len() < REMEMBERED {
+                if known.len() < TRACKED_SENDERS_MAX {
                     known.insert(store, Arc::clone(&latest));
                 }
                 latest
             }
         };
         latest.fetch_max(incarnation, Ordering::Relaxed);
-        Speaker { store, incarnation, latest }
+        RemoteStore { store, incarnation, latest }
     }
 }
 
@@ -75,7 +75,7 @@ impl Shared {
         StreamHello {
             version: wire::version(self.level.get()),
             cluster_id: self.cluster.0,
-            from_store: self.own.0,
+            from_store: self.store_id.0,
             to_store: to.0,
             incarnation: self.incarnation,
         }
@@ -87,23 +87,32 @@ impl Shared {
     /// Returns INVALID_ARGUMENT if the hello is missing. Returns FAILED_PRECONDITION if the
     /// protocol version, cluster or destination store does not match, if the sender's store ID is
     /// invalid, or if the sender has been superseded by a newer incarnation.
-    pub(super) fn check_hello(&self, hello: Option<StreamHello>) -> Result<Speaker, Status> {
+    pub(super) fn check_hello(&self, hello: Option<StreamHello>) -> Result<RemoteStore, Status> {
         let Some(hello) = hello else {
             return Err(Status::invalid_argument("stream does not start with a hello"));
         };
         let StreamHello { version, cluster_id, from_store, to_store, incarnation } = hello;
         let problem = if !wire::VERSIONS.contains(&version) {
             let (oldest, newest) = (wire::VERSIONS.start(), wire::VERSIONS.end());
-            format!("unsupported transport version {version}: this store supports versions {oldest} to {newest}")
+            format!(
+                "unsupported transport version {version}: this store supports versions {oldest} \
+                 to {newest}"
+            )
         } else if ClusterId(cluster_id) != self.cluster {
-            format!("this store belongs to cluster {}, but the stream is for cluster {cluster_id}", self.cluster)
-        } else if StoreId(to_store) != self.own {
-            format!("this is store {}, but the stream is for store {to_store}", self.own)
-        } else if StoreId(from_store) == self.own || from_store == 0 {
-            format!("sender has an invalid or duplicate store ID {from_store}: was a data directory copied?")
+            format!(
+                "this store belongs to cluster {}, but the stream is for cluster {cluster_id}",
+                self.cluster
+            )
+        } else if StoreId(to_store) != self.store_id {
+            format!("this is store {}, but the stream is for store {to_store}", self.store_id)
+        } else if StoreId(from_store) == self.store_id || from_store == 0 {
+            format!(
+                "sender has an invalid or duplicate store ID {from_store}: was a data directory \
+                 copied?"
+            )
         } else {
-            let speaker = self.speakers.hear(StoreId(from_store), incarnation);
-            return speaker.check().map(|()| speaker);
+            let remote = self.remotes.register(StoreId(from_store), incarnation);
+            return remote.check().map(|()| remote);
         };
         Err(Status::failed_precondition(problem))
     }
@@ -111,20 +120,20 @@ impl Shared {
 
 /// The last logged rejection of each sender, used to suppress duplicate log messages.
 #[derive(Debug, Default)]
-pub(super) struct Refusals(Mutex<BTreeMap<u64, String>>);
+pub(super) struct RejectionLog(Mutex<BTreeMap<u64, String>>);
 
-impl Refusals {
+impl RejectionLog {
     /// Records a rejection of `sender`, and returns true if it should be logged.
     pub(super) fn is_new(&self, sender: u64, problem: &str) -> bool {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let has_room = known.len() < REMEMBERED;
+        let has_capacity = known.len() < TRACKED_SENDERS_MAX;
         match known.get_mut(&sender) {
             Some(last) if last == problem => false,
             Some(last) => {
                 problem.clone_into(last);
                 true
             }
-            None if has_room => {
+            None if has_capacity => {
                 known.insert(sender, problem.to_owned());
                 true
             }
@@ -143,30 +152,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_earlier_of_two_processes_is_not_heard_once_the_later_has_spoken() {
-        let speakers = Speakers::default();
-        let first = speakers.hear(StoreId(1), 5);
+    fn newer_incarnation_supersedes_older_streams() {
+        let remotes = RemoteStores::default();
+        let first = remotes.register(StoreId(1), 5);
         first.check().unwrap();
-        let (again, other) = (speakers.hear(StoreId(1), 5), speakers.hear(StoreId(2), 1));
-        let later = speakers.hear(StoreId(1), 6);
-        for (speaker, is_heard) in [(first, false), (again, false), (other, true), (later, true)] {
-            assert_eq!(speaker.check().is_ok(), is_heard, "{speaker:?}");
+        let (again, other) = (remotes.register(StoreId(1), 5), remotes.register(StoreId(2), 1));
+        let later = remotes.register(StoreId(1), 6);
+        for (remote, is_accepted) in [(first, false), (again, false), (other, true), (later, true)]
+        {
+            assert_eq!(remote.check().is_ok(), is_accepted, "{remote:?}");
         }
-        assert!(speakers.hear(StoreId(1), 0).check().is_err());
+        assert!(remotes.register(StoreId(1), 0).check().is_err());
     }
 
     #[test]
-    fn a_refusal_is_news_once_until_it_changes_or_the_sender_was_taken() {
-        let refusals = Refusals::default();
-        assert!(refusals.is_new(1, "wrong"));
-        assert!(!refusals.is_new(1, "wrong"));
-        assert!(refusals.is_new(2, "wrong"));
-        assert!(refusals.is_new(1, "wrong in another way"));
-        refusals.forget(1);
-        assert!(refusals.is_new(1, "wrong in another way"));
-        for sender in 0..2 * REMEMBERED as u64 {
-            refusals.is_new(sender, "many");
+    fn repeated_rejection_is_logged_once() {
+        let rejections = RejectionLog::default();
+        assert!(rejections.is_new(1, "wrong"));
+        assert!(!rejections.is_new(1, "wrong"));
+        assert!(rejections.is_new(2, "wrong"));
+        assert!(rejections.is_new(1, "wrong in another way"));
+        rejections.forget(1);
+        assert!(rejections.is_new(1, "wrong in another way"));
+        for sender in 0..2 * TRACKED_SENDERS_MAX as u64 {
+            rejections.is_new(sender, "many");
         }
-        assert!(!refusals.is_new(u64::MAX, "one too many"));
+        assert!(!rejections.is_new(u64::MAX, "one too many"));
     }
 }

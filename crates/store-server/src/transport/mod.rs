@@ -35,7 +35,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use handshake::Speakers;
+use handshake::RemoteStores;
 use outbox::Outbox;
 use proto::internal::store_transport_server::StoreTransportServer;
 use raftstore::{
@@ -44,7 +44,7 @@ use raftstore::{
     snapshot::{Descriptor, Snapshots},
 };
 use runtime::Rng;
-use snapshots::Sends;
+use snapshots::SendLimiter;
 use tls::Security;
 use tokio::{runtime::Handle, sync::watch};
 use types::{ClusterId, ClusterLevel, StoreId, limits};
@@ -75,14 +75,14 @@ pub(crate) struct Options {
     pub(crate) snapshot_bytes_per_second: Option<NonZeroU64>,
     /// The maximum size in bytes of each send queue for a store. An empty queue accepts a single
     /// message of any size.
-    pub(crate) bytes_waiting: usize,
+    pub(crate) queue_bytes_max: usize,
 }
 
 impl Options {
     /// Returns the options for a store with a memory budget of `bytes` for Raft messages.
     pub(crate) fn for_memory(bytes: usize) -> Options {
-        let bytes_waiting = bytes.min(limits::TRANSPORT_BYTES_WAITING_MAX);
-        Options { snapshot_bytes_per_second: None, bytes_waiting }
+        let queue_bytes_max = bytes.min(limits::TRANSPORT_BYTES_WAITING_MAX);
+        Options { snapshot_bytes_per_second: None, queue_bytes_max }
     }
 }
 
@@ -99,21 +99,21 @@ pub(crate) struct StoreTransport {
     shared: Arc<Shared>,
     runtime: Handle,
     addresses: Arc<dyn Addresses>,
-    sends: Arc<Sends>,
+    sends: Arc<SendLimiter>,
 }
 
 /// State shared by the transport's tasks and its gRPC service.
 #[derive(Debug)]
 struct Shared {
     cluster: ClusterId,
-    own: StoreId,
+    store_id: StoreId,
     level: ClusterLevel,
     /// The incarnation of this store's data at process startup.
     incarnation: u64,
-    speakers: Speakers,
+    remotes: RemoteStores,
     options: Options,
     counters: Arc<Counters>,
-    life: watch::Sender<Life>,
+    lifecycle: watch::Sender<Lifecycle>,
     /// One outbox per destination store. Entries are never removed, so the size is bounded by the
     /// number of stores that the cluster has ever had.
     outboxes: RwLock<BTreeMap<StoreId, Arc<Outbox>>>,
@@ -121,7 +121,7 @@ struct Shared {
 
 /// The lifecycle state of the transport.
 #[derive(Clone, Debug)]
-enum Life {
+enum Lifecycle {
     /// The store cannot accept messages yet.
     Starting,
     /// The store accepts messages.
@@ -147,7 +147,7 @@ impl StoreTransport {
     /// transport's tasks.
     pub(crate) fn new(
         cluster: ClusterId,
-        own: StoreId,
+        store_id: StoreId,
         level: ClusterLevel,
         incarnation: u64,
         addresses: Arc<dyn Addresses>,
@@ -155,13 +155,13 @@ impl StoreTransport {
     ) -> (Arc<StoreTransport>, StoreTransportServer<Receiver>) {
         let shared = Arc::new(Shared {
             cluster,
-            own,
+            store_id,
             level,
             incarnation,
-            speakers: Speakers::default(),
+            remotes: RemoteStores::default(),
             options,
             counters: Arc::default(),
-            life: watch::Sender::new(Life::Starting),
+            lifecycle: watch::Sender::new(Lifecycle::Starting),
             outboxes: RwLock::default(),
         });
         let receiver = Receiver::new(shared.clone());
@@ -174,9 +174,9 @@ impl StoreTransport {
 
     /// Starts delivering messages to `inbox` and storing received snapshots in `snapshots`.
     pub(crate) fn start(&self, inbox: Arc<dyn Inbox>, snapshots: Snapshots) {
-        self.shared.life.send_modify(|life| {
-            if matches!(life, Life::Starting) {
-                *life = Life::Running(Arc::new(Running { inbox, snapshots }));
+        self.shared.lifecycle.send_modify(|lifecycle| {
+            if matches!(lifecycle, Lifecycle::Starting) {
+                *lifecycle = Lifecycle::Running(Arc::new(Running { inbox, snapshots }));
             }
         });
     }
@@ -186,7 +186,7 @@ impl StoreTransport {
     /// Other stores never close their streams, so shutdown would hang without this call. Call it
     /// only once no writes are in flight, because followers' responses arrive on these streams.
     pub(crate) fn stop(&self) {
-        self.shared.life.send_replace(Life::Stopped);
+        self.shared.lifecycle.send_replace(Lifecycle::Stopped);
     }
 
     /// Returns the transport's counters.
@@ -207,7 +207,7 @@ impl StoreTransport {
         }
         let mut outboxes = self.shared.outboxes.write().unwrap_or_else(PoisonError::into_inner);
         let outbox = outboxes.entry(store).or_insert_with(|| {
-            let outbox = Arc::new(Outbox::new(store, self.shared.options.bytes_waiting));
+            let outbox = Arc::new(Outbox::new(store, self.shared.options.queue_bytes_max));
             outbox.open();
             let connection = connect::Connection::new(
                 self.shared.clone(),
@@ -226,10 +226,10 @@ impl Transport for StoreTransport {
     fn send(&self, mut messages: Vec<StoreMessage>) {
         while let Some(first) = messages.first() {
             let store = first.to.store_id;
-            let those = messages.extract_if(.., |message| message.to.store_id == store);
+            let for_store = messages.extract_if(.., |message| message.to.store_id == store);
             match self.outbox(store) {
-                Some(outbox) => outbox.push(those, &self.shared.counters),
-                None => drop(those.count()),
+                Some(outbox) => outbox.push(for_store, &self.shared.counters),
+                None => drop(for_store.count()),
             }
         }
     }
@@ -250,38 +250,46 @@ impl Drop for StoreTransport {
 
 impl Shared {
     fn is_stopped(&self) -> bool {
-        matches!(*self.life.borrow(), Life::Stopped)
+        matches!(*self.lifecycle.borrow(), Lifecycle::Stopped)
     }
 
     /// Waits until the transport is stopped.
     async fn stopped(&self) {
         // This cannot fail, because `self` holds the sender.
-        let _ = self.life.subscribe().wait_for(|life| matches!(life, Life::Stopped)).await;
+        let _ = self
+            .lifecycle
+            .subscribe()
+            .wait_for(|lifecycle| matches!(lifecycle, Lifecycle::Stopped))
+            .await;
     }
 
     /// Returns the delivery targets, or `None` if the transport is not running.
     fn running(&self) -> Option<Arc<Running>> {
-        match &*self.life.borrow() {
-            Life::Running(running) => Some(running.clone()),
-            Life::Starting | Life::Stopped => None,
+        match &*self.lifecycle.borrow() {
+            Lifecycle::Running(running) => Some(running.clone()),
+            Lifecycle::Starting | Lifecycle::Stopped => None,
         }
     }
 
     /// Waits for the transport to start and returns the delivery targets. Returns `None` if it has
     /// stopped.
     async fn wait_until_running(&self) -> Option<Arc<Running>> {
-        let mut life = self.life.subscribe();
-        match &*life.wait_for(|life| !matches!(life, Life::Starting)).await.ok()? {
-            Life::Running(running) => Some(running.clone()),
-            Life::Starting | Life::Stopped => None,
+        let mut lifecycle = self.lifecycle.subscribe();
+        match &*lifecycle
+            .wait_for(|lifecycle| !matches!(lifecycle, Lifecycle::Starting))
+            .await
+            .ok()?
+        {
+            Lifecycle::Running(running) => Some(running.clone()),
+            Lifecycle::Starting | Lifecycle::Stopped => None,
         }
     }
 
     /// Records that `store` is alive, which cuts short any backoff before reconnecting to it.
-    fn hear(&self, store: StoreId) {
+    fn notify_alive(&self, store: StoreId) {
         let outboxes = self.outboxes.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(outbox) = outboxes.get(&store) {
-            outbox.hear();
+            outbox.notify_alive();
         }
     }
 }

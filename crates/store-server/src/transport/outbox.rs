@@ -42,7 +42,7 @@ pub(super) struct Outbox {
     /// Notified when there are newly dropped messages to report.
     lost: Notify,
     /// Notified when the remote store is seen to be alive.
-    heard: Notify,
+    alive: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -55,21 +55,21 @@ struct State {
     /// The current stream's number. Older streams must not dequeue messages, which would be lost.
     stream: u64,
     /// The waker of the task that is waiting for messages, if any.
-    carrier: Option<Waker>,
+    waker: Option<Waker>,
     lost: Lost,
 }
 
 /// The capacity that message buffers retain when they are shrunk, to avoid reallocating.
-pub(super) const MESSAGES_KEPT: usize = 256;
+pub(super) const RETAINED_CAPACITY: usize = 256;
 
 #[derive(Debug, Default)]
 struct Lane {
-    messages: VecDeque<Waiting>,
+    messages: VecDeque<QueuedMessage>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct QueuedMessage {
     message: StoreMessage,
     weight: usize,
 }
@@ -80,9 +80,9 @@ impl Lane {
             && (self.messages.is_empty() || self.bytes + weight <= bytes_max)
     }
 
-    fn push(&mut self, waiting: Waiting) {
-        self.bytes += waiting.weight;
-        self.messages.push_back(waiting);
+    fn push(&mut self, queued: QueuedMessage) {
+        self.bytes += queued.weight;
+        self.messages.push_back(queued);
     }
 
     /// Moves messages to `batch` until it is full. `bytes` tracks the size of the batch.
@@ -91,12 +91,12 @@ impl Lane {
             if !batch.is_empty() && limits::TRANSPORT_BATCH_BYTES < *bytes + next.weight {
                 return;
             }
-            let Some(Waiting { message, weight }) = self.messages.pop_front() else { return };
+            let Some(QueuedMessage { message, weight }) = self.messages.pop_front() else { return };
             self.bytes -= weight;
             *bytes += weight;
             batch.push(message);
         }
-        self.messages.shrink_to(MESSAGES_KEPT);
+        self.messages.shrink_to(RETAINED_CAPACITY);
     }
 }
 
@@ -108,8 +108,8 @@ impl State {
 
 impl Outbox {
     pub(super) fn new(store: StoreId, bytes_max: usize) -> Outbox {
-        let (lost, heard) = (Notify::new(), Notify::new());
-        Outbox { store, bytes_max, state: Mutex::default(), lost, heard }
+        let (lost, alive) = (Notify::new(), Notify::new());
+        Outbox { store, bytes_max, state: Mutex::default(), lost, alive }
     }
 
     /// Returns the destination store.
@@ -125,7 +125,7 @@ impl Outbox {
     pub(super) fn push(&self, messages: impl Iterator<Item = StoreMessage>, counters: &Counters) {
         let (mut disconnected, mut full, mut invalid) = (0, 0, 0);
         let mut state = self.state();
-        let (nothing_waited, nothing_lost) = (state.is_empty(), state.lost.is_empty());
+        let (was_empty, nothing_lost) = (state.is_empty(), state.lost.is_empty());
         for message in messages {
             let weight = wire::weight(&message);
             if !can_be_sent(&message, weight) {
@@ -135,19 +135,19 @@ impl Outbox {
             let State { control, appends, is_open, lost, .. } = &mut *state;
             let lane = if is_append(&message) { appends } else { control };
             if *is_open && lane.fits(weight, self.bytes_max) {
-                lane.push(Waiting { message, weight });
+                lane.push(QueuedMessage { message, weight });
                 continue;
             }
             *if *is_open { &mut full } else { &mut disconnected } += 1;
-            note(lost, &message);
+            record_lost(lost, &message);
         }
-        let carrier = if nothing_waited && !state.is_empty() { state.carrier.take() } else { None };
-        let tell = nothing_lost && !state.lost.is_empty();
+        let waker = if was_empty && !state.is_empty() { state.waker.take() } else { None };
+        let should_notify = nothing_lost && !state.lost.is_empty();
         drop(state);
-        if let Some(carrier) = carrier {
-            carrier.wake();
+        if let Some(waker) = waker {
+            waker.wake();
         }
-        if tell {
+        if should_notify {
             self.lost.notify_one();
         }
         counters.add(Counter::DroppedFull, full);
@@ -165,22 +165,22 @@ impl Outbox {
 
     /// Drops all queued messages and ends the current stream. New messages are dropped until the
     /// outbox is reopened.
-    pub(super) fn shut(&self, counters: &Counters) {
+    pub(super) fn close(&self, counters: &Counters) {
         let mut state = self.state();
         let State { control, appends, lost, .. } = &mut *state;
         let mut dropped = 0;
         for lane in [control, appends] {
-            for waiting in std::mem::take(lane).messages {
-                note(lost, &waiting.message);
+            for queued in std::mem::take(lane).messages {
+                record_lost(lost, &queued.message);
                 dropped += 1;
             }
         }
         state.is_open = false;
         state.stream += 1;
-        let carrier = state.carrier.take();
+        let waker = state.waker.take();
         drop(state);
-        if let Some(carrier) = carrier {
-            carrier.wake();
+        if let Some(waker) = waker {
+            waker.wake();
         }
         counters.add(Counter::DroppedDisconnected, dropped);
     }
@@ -197,7 +197,7 @@ impl Outbox {
             if !state.is_empty() {
                 return Poll::Ready(());
             }
-            state.carrier = Some(cx.waker().clone());
+            state.waker = Some(cx.waker().clone());
             Poll::Pending
         })
         .await;
@@ -219,7 +219,7 @@ impl Outbox {
         state.control.fill(batch, &mut bytes);
         state.appends.fill(batch, &mut bytes);
         if batch.is_empty() {
-            state.carrier = Some(cx.waker().clone());
+            state.waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
         Poll::Ready(true)
@@ -236,13 +236,13 @@ impl Outbox {
     }
 
     /// Signals that the remote store is alive, which ends any reconnect backoff.
-    pub(super) fn hear(&self) {
-        self.heard.notify_waiters();
+    pub(super) fn notify_alive(&self) {
+        self.alive.notify_waiters();
     }
 
     /// Waits until the remote store is seen to be alive.
-    pub(super) async fn wait_until_heard(&self) {
-        self.heard.notified().await;
+    pub(super) async fn wait_until_alive(&self) {
+        self.alive.notified().await;
     }
 }
 
@@ -266,7 +266,7 @@ fn is_append(message: &StoreMessage) -> bool {
 
 /// Records the destination of a dropped append or heartbeat. The leader then treats that follower
 /// as unreachable, and probes its log position before sending more entries.
-fn note(lost: &mut Lost, message: &StoreMessage) {
+fn record_lost(lost: &mut Lost, message: &StoreMessage) {
     let StoreBody::Raft { message: raft, .. } = &message.body else { return };
     if matches!(raft.body, MessageBody::Append { .. } | MessageBody::Heartbeat { .. }) {
         lost.insert((message.region_id, message.to.id));
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_keep_their_order_and_all_others_go_before_them() {
+    fn control_messages_precede_appends_which_stay_ordered() {
         let (outbox, counters) = outbox();
         let sent =
             [append(1, OTHER, large()), commit(1, OTHER), heartbeat(2, OTHER), vote(1, OTHER)];
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_ends_before_it_is_too_large_and_has_one_message_at_least() {
+    fn batch_respects_size_limit_but_is_never_empty() {
         let (outbox, counters) = outbox();
         let huge = append(1, OTHER, Bytes::from(vec![0; limits::ENTRY_BYTES_MAX]));
         let sent = [huge, append(1, OTHER, large()), append(2, OTHER, large()), commit(1, OTHER)];
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_that_do_not_fit_are_dropped_and_heartbeats_still_fit() {
+    fn full_append_lane_does_not_drop_heartbeats() {
         let (outbox, counters) = outbox();
         let fit = limits::TRANSPORT_BYTES_WAITING_MAX / (large().len() + 512);
         let sent = (0..fit as u64 + 3).map(|region| append(region, OTHER, large()));
@@ -343,20 +343,23 @@ mod tests {
     }
 
     #[test]
-    fn too_many_small_messages_are_dropped_too() {
+    fn drops_messages_beyond_count_limit() {
         let (outbox, counters) = outbox();
         let sent = limits::TRANSPORT_MESSAGES_WAITING_MAX + 5;
         outbox.push((0..sent).map(|_| vote(1, OTHER)), &counters);
         assert_eq!(counters.get(Counter::DroppedFull), 5);
-        assert!(outbox.take_lost().is_empty(), "a dropped vote should not mark the peer unreachable");
+        assert!(
+            outbox.take_lost().is_empty(),
+            "a dropped vote should not mark the peer unreachable"
+        );
     }
 
     #[test]
-    fn a_shut_outbox_loses_what_waits_and_what_comes_and_names_each_peer_once() {
+    fn closed_outbox_drops_messages_and_reports_peers_once() {
         let (outbox, counters) = outbox();
         let stream = outbox.stream();
         outbox.push([heartbeat(1, OTHER), commit(1, OTHER), vote(2, OTHER)].into_iter(), &counters);
-        outbox.shut(&counters);
+        outbox.close(&counters);
         outbox.push([heartbeat(1, OTHER), heartbeat(3, OTHER)].into_iter(), &counters);
         assert_eq!(counters.get(Counter::DroppedDisconnected), 5);
         let regions: Vec<u64> = outbox.take_lost().iter().map(|(region, _)| region.0).collect();

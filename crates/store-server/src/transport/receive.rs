@@ -20,7 +20,7 @@ use types::{StoreId, limits};
 use super::{
     Shared,
     counters::Counter,
-    handshake::Refusals,
+    handshake::RejectionLog,
     snapshots,
     wire::{self, WireError},
 };
@@ -29,27 +29,27 @@ use super::{
 #[derive(Clone, Debug)]
 pub(crate) struct Receiver {
     shared: Arc<Shared>,
-    refusals: Arc<Refusals>,
+    rejections: Arc<RejectionLog>,
     /// Limits the number of snapshots that are received concurrently.
-    places: Arc<Semaphore>,
+    snapshot_permits: Arc<Semaphore>,
 }
 
 impl Receiver {
     pub(super) fn new(shared: Arc<Shared>) -> Receiver {
-        let places = Arc::new(Semaphore::new(limits::SNAPSHOT_RECEIVES_MAX));
-        Receiver { shared, refusals: Arc::default(), places }
+        let snapshot_permits = Arc::new(Semaphore::new(limits::SNAPSHOT_RECEIVES_MAX));
+        Receiver { shared, rejections: Arc::default(), snapshot_permits }
     }
 
     async fn receive(&self, mut batches: Streaming<MessageBatch>) -> Result<(), Status> {
         let Some(mut batch) = batches.message().await? else { return Ok(()) };
         let sender = batch.hello.as_ref().map_or(0, |hello| hello.from_store);
-        let speaker = self.greet(sender, self.shared.check_hello(batch.hello.take()))?;
-        let from = speaker.store;
-        self.shared.hear(from);
+        let remote = self.record_handshake(sender, self.shared.check_hello(batch.hello.take()))?;
+        let from = remote.store;
+        self.shared.notify_alive(from);
         loop {
-            speaker.check().inspect_err(|status| log_refusal(sender, status))?;
+            remote.check().inspect_err(|status| log_rejection(sender, status))?;
             // The stream was valid when it started, so this error is new and is always logged.
-            self.take(from, batch).inspect_err(|status| log_refusal(sender, status))?;
+            self.deliver(from, batch).inspect_err(|status| log_rejection(sender, status))?;
             match batches.message().await? {
                 Some(next) => batch = next,
                 None => return Ok(()),
@@ -58,20 +58,20 @@ impl Receiver {
     }
 
     /// Delivers a batch, dropping the messages that the raftstore cannot accept.
-    fn take(&self, from: StoreId, batch: MessageBatch) -> Result<(), Status> {
+    fn deliver(&self, from: StoreId, batch: MessageBatch) -> Result<(), Status> {
         let counters = &self.shared.counters;
         let bytes = batch.payload.len() as u64;
-        let messages = self.open(from, batch).map_err(|error| refuse(&self.shared, &error))?;
+        let messages = self.decode(from, batch).map_err(|error| reject(&self.shared, &error))?;
         let count = messages.len();
         counters.add(Counter::Received, count as u64);
         counters.add(Counter::ReceivedBatches, 1);
         counters.add(Counter::ReceivedBytes, bytes);
-        let taken = self.shared.running().map_or(0, |running| running.inbox.deliver(messages));
-        counters.add(Counter::ReceivedDropped, count.saturating_sub(taken) as u64);
+        let delivered = self.shared.running().map_or(0, |running| running.inbox.deliver(messages));
+        counters.add(Counter::ReceivedDropped, count.saturating_sub(delivered) as u64);
         Ok(())
     }
 
-    fn open(&self, from: StoreId, batch: MessageBatch) -> Result<Vec<StoreMessage>, WireError> {
+    fn decode(&self, from: StoreId, batch: MessageBatch) -> Result<Vec<StoreMessage>, WireError> {
         wire::check(&batch.payload, batch.crc32c)?;
         let messages = wire::messages(batch.payload)?;
         for message in &messages {
@@ -87,13 +87,13 @@ impl Receiver {
 
     /// Records the result of a handshake. A rejection is counted, and is logged unless it is a
     /// repeat.
-    fn greet<T>(&self, sender: u64, checked: Result<T, Status>) -> Result<T, Status> {
+    fn record_handshake<T>(&self, sender: u64, checked: Result<T, Status>) -> Result<T, Status> {
         match &checked {
-            Ok(_) => self.refusals.forget(sender),
+            Ok(_) => self.rejections.forget(sender),
             Err(status) => {
-                self.shared.counters.add(Counter::Refused, 1);
-                if self.refusals.is_new(sender, status.message()) {
-                    log_refusal(sender, status);
+                self.shared.counters.add(Counter::Rejected, 1);
+                if self.rejections.is_new(sender, status.message()) {
+                    log_rejection(sender, status);
                 }
             }
         }
@@ -101,7 +101,7 @@ impl Receiver {
     }
 }
 
-fn log_refusal(sender: u64, status: &Status) {
+fn log_rejection(sender: u64, status: &Status) {
     tracing::warn!(sender, problem = status.message(), "rejected stream from another store");
 }
 
@@ -114,7 +114,7 @@ pub(super) fn check_stores(
     from: StoreId,
     message: &StoreMessage,
 ) -> Result<(), WireError> {
-    if message.from.store_id == from && message.to.store_id == shared.own {
+    if message.from.store_id == from && message.to.store_id == shared.store_id {
         Ok(())
     } else {
         Err(WireError::Invalid("message: source or destination store does not match the stream"))
@@ -122,14 +122,14 @@ pub(super) fn check_stores(
 }
 
 /// Counts a wire error and converts it to the status that ends the stream.
-pub(super) fn refuse(shared: &Shared, error: &WireError) -> Status {
+pub(super) fn reject(shared: &Shared, error: &WireError) -> Status {
     match error {
         WireError::Checksum { .. } => {
-            shared.counters.add(Counter::Damaged, 1);
+            shared.counters.add(Counter::Corrupt, 1);
             Status::data_loss(error.to_string())
         }
         WireError::Decode(_) | WireError::Invalid(_) => {
-            shared.counters.add(Counter::Refused, 1);
+            shared.counters.add(Counter::Rejected, 1);
             Status::invalid_argument(error.to_string())
         }
     }
@@ -155,9 +155,13 @@ impl Rpc for Receiver {
     ) -> Result<Response<SnapshotDone>, Status> {
         let counters = &self.shared.counters;
         let stopped = pin!(self.shared.stopped());
-        let greet = |sender, checked| self.greet(sender, checked);
-        let receiving =
-            pin!(snapshots::receive(&self.shared, &self.places, greet, request.into_inner()));
+        let record_handshake = |sender, checked| self.record_handshake(sender, checked);
+        let receiving = pin!(snapshots::receive(
+            &self.shared,
+            &self.snapshot_permits,
+            record_handshake,
+            request.into_inner()
+        ));
         let received = match select(stopped, receiving).await {
             Either::Left(((), _)) => Err(Status::unavailable("store is shutting down")),
             Either::Right((received, _)) => received,

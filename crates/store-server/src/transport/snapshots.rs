@@ -48,39 +48,39 @@ use super::{
     Addresses, Running, Shared,
     connect::dial_store,
     counters::Counter,
-    handshake::Speaker,
-    receive::{check_stores, refuse},
+    handshake::RemoteStore,
+    receive::{check_stores, reject},
     wire::{self, WireError},
 };
 use crate::node::disk;
 
 /// Limits the number of outgoing snapshots that are in flight or queued.
 #[derive(Debug)]
-pub(super) struct Sends {
+pub(super) struct SendLimiter {
     waiting: AtomicUsize,
-    places: Semaphore,
+    permits: Semaphore,
 }
 
-impl Default for Sends {
-    fn default() -> Sends {
-        let places = Semaphore::new(limits::SNAPSHOT_SENDS_MAX);
-        Sends { waiting: AtomicUsize::new(0), places }
+impl Default for SendLimiter {
+    fn default() -> SendLimiter {
+        let permits = Semaphore::new(limits::SNAPSHOT_SENDS_MAX);
+        SendLimiter { waiting: AtomicUsize::new(0), permits }
     }
 }
 
 /// A guard that counts one queued snapshot until it is dropped.
-struct Waiting<'a>(&'a AtomicUsize);
+struct QueueGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Waiting<'a> {
+impl<'a> QueueGuard<'a> {
     /// Joins the queue, or returns `None` if it is full.
-    fn begin(waiting: &'a AtomicUsize) -> Option<Waiting<'a>> {
+    fn begin(waiting: &'a AtomicUsize) -> Option<QueueGuard<'a>> {
         let before = waiting.fetch_add(1, Ordering::Relaxed);
-        let counted = Waiting(waiting);
+        let counted = QueueGuard(waiting);
         (before < limits::SNAPSHOT_SENDS_WAITING_MAX).then_some(counted)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -105,7 +105,7 @@ impl Drop for Outcome {
 pub(super) async fn send(
     shared: Arc<Shared>,
     addresses: Arc<dyn Addresses>,
-    sends: Arc<Sends>,
+    sends: Arc<SendLimiter>,
     message: Box<StoreMessage>,
     descriptor: Descriptor,
     file: PathBuf,
@@ -135,22 +135,23 @@ async fn send_one(
     shared: &Arc<Shared>,
     addresses: &dyn Addresses,
     running: &Running,
-    sends: &Sends,
+    sends: &SendLimiter,
     message: &StoreMessage,
     descriptor: &Descriptor,
     file: &Path,
 ) -> Result<(), String> {
-    let waiting = Waiting::begin(&sends.waiting).ok_or("too many snapshots are queued for sending")?;
-    let place = timeout(limits::SNAPSHOT_WAIT_MAX, sends.places.acquire());
-    let place = place.await.map_err(|_| "timed out in the snapshot send queue")?;
-    let _place = place.map_err(|error| error.to_string())?;
+    let waiting =
+        QueueGuard::begin(&sends.waiting).ok_or("too many snapshots are queued for sending")?;
+    let permit = timeout(limits::SNAPSHOT_WAIT_MAX, sends.permits.acquire());
+    let permit = permit.await.map_err(|_| "timed out in the snapshot send queue")?;
+    let _permit = permit.map_err(|error| error.to_string())?;
     drop(waiting);
     let (snapshots, path) = (running.snapshots.clone(), file.to_owned());
     let opened = blocking(move || snapshots.send(&path)).await?;
     let sending = opened.map_err(|error| error.to_string())?;
     if sending.bytes() != descriptor.bytes {
-        let (found, said) = (sending.bytes(), descriptor.bytes);
-        return Err(format!("snapshot file has {found} bytes, expected {said}"));
+        let (found, expected) = (sending.bytes(), descriptor.bytes);
+        return Err(format!("snapshot file has {found} bytes, expected {expected}"));
     }
     let slowest = match shared.options.snapshot_bytes_per_second {
         Some(rate) => rate.get().div_ceil(2).min(limits::SNAPSHOT_BYTES_PER_SECOND_MIN),
@@ -163,8 +164,8 @@ async fn send_one(
         // window and delay each other.
         let channel = dial_store(addresses, store).await?;
         let parts = parts(shared.clone(), shared.hello(store), message, sending);
-        let answer = StoreTransportClient::new(channel).snapshot(parts).await;
-        answer.map_err(|status| format!("{}: {}", status.code(), status.message()))
+        let response = StoreTransportClient::new(channel).snapshot(parts).await;
+        response.map_err(|status| format!("{}: {}", status.code(), status.message()))
     });
     sent.await.map_err(|_| "snapshot transfer timed out")??;
     Ok(())
@@ -177,13 +178,13 @@ struct Progress {
     next: Next,
     offset: u64,
     crc32c: u32,
-    began: Instant,
+    start: Instant,
 }
 
 enum Next {
     Begin(SnapshotPart),
     Data,
-    Nothing,
+    Done,
 }
 
 /// Returns the stream of a snapshot's parts. If reading the file fails, the stream ends without the
@@ -198,8 +199,8 @@ fn parts(
     let crc32c = crc32c::crc32c(&message);
     let begin = Part::Begin(SnapshotBegin { hello: Some(hello), message, crc32c });
     let next = Next::Begin(SnapshotPart { part: Some(begin) });
-    let began = Instant::now();
-    let progress = Progress { shared, sending, next, offset: 0, crc32c: 0, began };
+    let start = Instant::now();
+    let progress = Progress { shared, sending, next, offset: 0, crc32c: 0, start };
     stream::unfold(progress, |mut progress| async {
         let part = progress.part().await?;
         Some((part, progress))
@@ -210,11 +211,11 @@ impl Progress {
     async fn part(&mut self) -> Option<SnapshotPart> {
         match std::mem::replace(&mut self.next, Next::Data) {
             Next::Begin(part) => Some(part),
-            Next::Nothing => None,
+            Next::Done => None,
             Next::Data => {
                 let part = match self.sending.bytes() - self.offset {
                     0 => {
-                        self.next = Next::Nothing;
+                        self.next = Next::Done;
                         Part::End(SnapshotEnd { bytes: self.offset, crc32c: self.crc32c })
                     }
                     _ => Part::Data(self.data().await?),
@@ -225,7 +226,7 @@ impl Progress {
     }
 
     async fn data(&mut self) -> Option<SnapshotData> {
-        self.keep_to_rate().await;
+        self.throttle().await;
         let (sending, offset) = (self.sending.clone(), self.offset);
         let read = blocking(move || sending.read(offset, limits::SNAPSHOT_PART_BYTES)).await;
         let data = match read.and_then(|read| read.map_err(|error| error.to_string())) {
@@ -242,10 +243,10 @@ impl Progress {
     }
 
     /// Sleeps until the bytes sent so far are within the rate limit.
-    async fn keep_to_rate(&self) {
+    async fn throttle(&self) {
         if let Some(rate) = self.shared.options.snapshot_bytes_per_second {
             let due = Duration::from_secs_f64(self.offset as f64 / rate.get() as f64);
-            sleep_until(self.began + due).await;
+            sleep_until(self.start + due).await;
         }
     }
 }
@@ -262,8 +263,8 @@ impl Progress {
 /// overwrites it.
 pub(super) async fn receive(
     shared: &Arc<Shared>,
-    places: &Semaphore,
-    greet: impl Fn(u64, Result<Speaker, Status>) -> Result<Speaker, Status>,
+    permits: &Semaphore,
+    record_handshake: impl Fn(u64, Result<RemoteStore, Status>) -> Result<RemoteStore, Status>,
     mut parts: Streaming<SnapshotPart>,
 ) -> Result<(), Status> {
     let Some(running) = shared.running() else {
@@ -273,42 +274,44 @@ pub(super) async fn receive(
         return Err(Status::invalid_argument("snapshot stream does not start with a Begin part"));
     };
     let sender = begin.hello.as_ref().map_or(0, |hello| hello.from_store);
-    let from = greet(sender, shared.check_hello(begin.hello))?.store;
+    let from = record_handshake(sender, shared.check_hello(begin.hello))?.store;
     let message = wire::check(&begin.message, begin.crc32c)
         .and_then(|()| wire::message(begin.message))
         .and_then(|message| check_stores(shared, from, &message).map(|()| message))
-        .map_err(|error| refuse(shared, &error))?;
-    let descriptor = descriptor(&message).map_err(|error| refuse(shared, &error))?;
+        .map_err(|error| reject(shared, &error))?;
+    let descriptor = descriptor(&message).map_err(|error| reject(shared, &error))?;
     // Hold the permit until the transfer ends.
-    let Ok(_place) = places.try_acquire() else {
+    let Ok(_permit) = permits.try_acquire() else {
         return Err(Status::resource_exhausted("too many snapshots are being received"));
     };
     let snapshots = running.snapshots.clone();
-    let begun = descriptor.clone();
-    let mut file = Partial::new(
+    let expected = descriptor.clone();
+    let mut file = PartialFile::new(
         on_disk(move || {
             match disk::space(snapshots.dir()) {
                 // Both values are 0 if the disk space is unknown.
-                (capacity, available) if 0 < capacity && available < begun.bytes => {
+                (capacity, available) if 0 < capacity && available < expected.bytes => {
                     Err(Status::resource_exhausted("not enough disk space for the snapshot"))
                 }
-                _ => snapshots.receive(&begun).map_err(|error| failed(&error)),
+                _ => snapshots.receive(&expected).map_err(|error| failed(&error)),
             }
         })
         .await?,
     );
-    let mut whole = 0;
+    let mut file_crc32c = 0;
     let end = loop {
         match next(&mut parts).await? {
             Some(Part::Data(part)) => {
-                wire::check(&part.data, part.crc32c).map_err(|error| refuse(shared, &error))?;
-                whole = crc32c::crc32c_append(whole, &part.data);
+                wire::check(&part.data, part.crc32c).map_err(|error| reject(shared, &error))?;
+                file_crc32c = crc32c::crc32c_append(file_crc32c, &part.data);
                 shared.counters.add(Counter::SnapshotBytesReceived, part.data.len() as u64);
                 file.write(part).await?;
             }
             Some(Part::End(end)) => break end,
             Some(Part::Begin(_)) => {
-                return Err(Status::invalid_argument("snapshot stream contains a second Begin part"));
+                return Err(Status::invalid_argument(
+                    "snapshot stream contains a second Begin part",
+                ));
             }
             None => return Err(Status::data_loss("snapshot stream ended without an End part")),
         }
@@ -316,13 +319,15 @@ pub(super) async fn receive(
     if end.bytes != descriptor.bytes {
         return Err(Status::invalid_argument("snapshot length does not match its descriptor"));
     }
-    if end.crc32c != whole {
-        let damaged = WireError::Checksum { sent: end.crc32c, computed: whole };
-        return Err(refuse(shared, &damaged));
+    if end.crc32c != file_crc32c {
+        let mismatch = WireError::Checksum { sent: end.crc32c, computed: file_crc32c };
+        return Err(reject(shared, &mismatch));
     }
     file.finish().await?;
     match running.inbox.deliver(vec![message]) {
-        0 => Err(Status::resource_exhausted("cannot deliver snapshot: the store's message queue is full")),
+        0 => Err(Status::resource_exhausted(
+            "cannot deliver snapshot: the store's message queue is full",
+        )),
         _ => Ok(()),
     }
 }
@@ -352,11 +357,11 @@ fn descriptor(message: &StoreMessage) -> Result<Descriptor, WireError> {
     let descriptor = Descriptor::decode(&snapshot.data)
         .map_err(|_| WireError::Invalid("snapshot descriptor"))?;
     let region = &descriptor.region;
-    let is_of_message = region.id == message.region_id
+    let matches_message = region.id == message.region_id
         && (descriptor.applied.index, descriptor.applied.term)
             == (snapshot.meta.index, snapshot.meta.term)
         && region.peer_on(message.to.store_id).is_some_and(|peer| peer.id == message.to.id);
-    if is_of_message {
+    if matches_message {
         Ok(descriptor)
     } else {
         Err(WireError::Invalid("snapshot: descriptor does not match the Raft message"))
@@ -365,14 +370,14 @@ fn descriptor(message: &StoreMessage) -> Result<Descriptor, WireError> {
 
 /// A snapshot file that is being received. If it is dropped before completion, the file is removed
 /// on the blocking pool.
-struct Partial {
+struct PartialFile {
     file: Option<Receiving>,
     pool: Handle,
 }
 
-impl Partial {
-    fn new(file: Receiving) -> Partial {
-        Partial { file: Some(file), pool: Handle::current() }
+impl PartialFile {
+    fn new(file: Receiving) -> PartialFile {
+        PartialFile { file: Some(file), pool: Handle::current() }
     }
 
     fn take(&mut self) -> Result<Receiving, Status> {
@@ -398,7 +403,7 @@ impl Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         if let Some(file) = self.file.take() {
             drop(self.pool.spawn_blocking(move || drop(file)));

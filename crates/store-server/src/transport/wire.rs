@@ -21,7 +21,7 @@ use proto::{
 use raft::{Entry, Message, MessageBody};
 use raftstore::{
     StoreMessage,
-    message::{Asleep, MessageBody as StoreBody, ResolvedRegion},
+    message::{HibernateNotice, MessageBody as StoreBody, ResolvedRegion},
 };
 use rpc::convert::{
     self,
@@ -50,7 +50,7 @@ pub(super) const BATCH_OVERHEAD: usize = 256;
 
 /// The minimum payload size for entries to remain slices of the payload. A connection's read buffer
 /// is at least 8 KiB, so a smaller payload would keep unrelated bytes alive.
-const PAYLOAD_KEPT_MIN: usize = 8 << 10;
+const ZERO_COPY_PAYLOAD_MIN: usize = 8 << 10;
 
 type Result<T, E = WireError> = std::result::Result<T, E>;
 
@@ -63,23 +63,27 @@ pub(super) fn check(bytes: &[u8], sent: u32) -> Result<()> {
 }
 
 /// An upper bound on the encoded size of one peer.
-const MEMBER: usize = 40;
+const PEER_BYTES: usize = 40;
 
 /// Returns the size of a message for queue accounting. This is an upper bound on its encoded size,
 /// and approximates its size in memory.
 pub(super) fn weight(message: &StoreMessage) -> usize {
     const FIXED: usize = 256;
-    const ASLEEP: usize = 64;
+    const HIBERNATED: usize = 64;
     const RESOLVED: usize = 48;
     const REGION_ID: usize = 10;
     FIXED
         + match &message.body {
-            StoreBody::AmIMember | StoreBody::Wake | StoreBody::Ping => 0,
-            StoreBody::Sleep { regions } => regions.len() * ASLEEP,
+            StoreBody::CheckStalePeer | StoreBody::Wake | StoreBody::Ping => 0,
+            StoreBody::Hibernate { regions } => regions.len() * HIBERNATED,
             StoreBody::ReadAt { message, .. } => raft_bytes(&message.body),
-            StoreBody::Resolve { regions, .. } => regions.len() * RESOLVED,
-            StoreBody::Agree { but, .. } | StoreBody::Resolved { but, .. } => but.len() * REGION_ID,
-            StoreBody::Gone { region } => range_bytes(&region.range) + region.peers.len() * MEMBER,
+            StoreBody::CheckLeader { regions, .. } => regions.len() * RESOLVED,
+            StoreBody::CheckLeaderResponse { except, .. } | StoreBody::Resolved { except, .. } => {
+                except.len() * REGION_ID
+            }
+            StoreBody::PeerRemoved { region } => {
+                range_bytes(&region.range) + region.peers.len() * PEER_BYTES
+            }
             StoreBody::Raft { message, range } => range_bytes(range) + raft_bytes(&message.body),
         }
 }
@@ -89,7 +93,7 @@ fn raft_bytes(body: &MessageBody) -> usize {
     match body {
         MessageBody::Append { entries, .. } => entries.iter().map(Entry::cost).sum(),
         MessageBody::Snapshot(snapshot) => {
-            snapshot.data.len() + snapshot.meta.conf.members().len() * MEMBER
+            snapshot.data.len() + snapshot.meta.conf.members().len() * PEER_BYTES
         }
         _ => 0,
     }
@@ -123,8 +127,8 @@ pub(super) fn messages(mut payload: Bytes) -> Result<Vec<StoreMessage>> {
 /// most of a payload are not copied, because they are all released at about the same time.
 fn detach_entries(messages: &mut [StoreMessage], payload_bytes: usize) {
     let data: usize = entries(messages).map(|entry| entry.data.len()).sum();
-    let are_most = PAYLOAD_KEPT_MIN <= payload_bytes && payload_bytes <= 2 * data;
-    if !are_most {
+    let is_mostly_entries = ZERO_COPY_PAYLOAD_MIN <= payload_bytes && payload_bytes <= 2 * data;
+    if !is_mostly_entries {
         for entry in entries(messages) {
             entry.data = Bytes::copy_from_slice(&entry.data);
         }
@@ -155,26 +159,28 @@ pub(super) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
         StoreBody::Raft { message, range } => {
             store_message::Body::Raft(raft_to_wire(message, range))
         }
-        StoreBody::AmIMember => store_message::Body::AmIMember(wire::Nothing {}),
-        StoreBody::Sleep { regions } => store_message::Body::Sleep(wire::Sleep {
-            regions: regions.into_iter().map(asleep_to_wire).collect(),
+        StoreBody::CheckStalePeer => store_message::Body::AmIMember(wire::Nothing {}),
+        StoreBody::Hibernate { regions } => store_message::Body::Sleep(wire::Sleep {
+            regions: regions.into_iter().map(hibernated_to_wire).collect(),
         }),
         StoreBody::Wake => store_message::Body::Wake(wire::Nothing {}),
         StoreBody::Ping => store_message::Body::Ping(wire::Nothing {}),
-        StoreBody::Gone { region } => store_message::Body::Gone(wire::Gone {
+        StoreBody::PeerRemoved { region } => store_message::Body::Gone(wire::Gone {
             region: Some(convert::region_to_proto(&region)),
         }),
         StoreBody::ReadAt { message, ts } => store_message::Body::ReadAt(wire::ReadAt {
             raft: Some(raft_to_wire(message, KeyRange::all())),
             ts: ts.0,
         }),
-        StoreBody::Resolve { ts, regions } => store_message::Body::Resolve(wire::Resolve {
+        StoreBody::CheckLeader { ts, regions } => store_message::Body::Resolve(wire::Resolve {
             ts: ts.0,
             regions: regions.into_iter().map(resolved_to_wire).collect(),
         }),
-        StoreBody::Agree { ts, but } => store_message::Body::Agree(exceptions_to_wire(ts, &but)),
-        StoreBody::Resolved { ts, but } => {
-            store_message::Body::Resolved(exceptions_to_wire(ts, &but))
+        StoreBody::CheckLeaderResponse { ts, except } => {
+            store_message::Body::Agree(exceptions_to_wire(ts, &except))
+        }
+        StoreBody::Resolved { ts, except } => {
+            store_message::Body::Resolved(exceptions_to_wire(ts, &except))
         }
     };
     wire::StoreMessage {
@@ -191,15 +197,15 @@ pub(super) fn to_wire(message: StoreMessage) -> wire::StoreMessage {
     }
 }
 
-fn asleep_to_wire(asleep: Asleep) -> wire::Asleep {
-    let Asleep { region_id, from, to, term, index } = asleep;
+fn hibernated_to_wire(hibernated: HibernateNotice) -> wire::Asleep {
+    let HibernateNotice { region_id, from, to, term, index } = hibernated;
     wire::Asleep { region_id: region_id.0, from_peer: from.0, to_peer: to.0, term, index }
 }
 
-fn asleep_from_wire(asleep: wire::Asleep) -> Asleep {
-    let wire::Asleep { region_id, from_peer, to_peer, term, index } = asleep;
+fn hibernated_from_wire(hibernated: wire::Asleep) -> HibernateNotice {
+    let wire::Asleep { region_id, from_peer, to_peer, term, index } = hibernated;
     let (from, to) = (PeerId(from_peer), PeerId(to_peer));
-    Asleep { region_id: RegionId(region_id), from, to, term, index }
+    HibernateNotice { region_id: RegionId(region_id), from, to, term, index }
 }
 
 fn resolved_to_wire(resolved: ResolvedRegion) -> wire::ResolvedRegion {
@@ -207,13 +213,13 @@ fn resolved_to_wire(resolved: ResolvedRegion) -> wire::ResolvedRegion {
     wire::ResolvedRegion { region_id: region_id.0, term, index, ts: ts.0 }
 }
 
-fn exceptions_to_wire(ts: TimeStamp, but: &[RegionId]) -> wire::Exceptions {
-    wire::Exceptions { ts: ts.0, region_ids: but.iter().map(|id| id.0).collect() }
+fn exceptions_to_wire(ts: TimeStamp, except: &[RegionId]) -> wire::Exceptions {
+    wire::Exceptions { ts: ts.0, region_ids: except.iter().map(|id| id.0).collect() }
 }
 
 fn exceptions_from_wire(exceptions: wire::Exceptions) -> (TimeStamp, Vec<RegionId>) {
-    let but = exceptions.region_ids.into_iter().map(RegionId).collect();
-    (TimeStamp(exceptions.ts), but)
+    let except = exceptions.region_ids.into_iter().map(RegionId).collect();
+    (TimeStamp(exceptions.ts), except)
 }
 
 fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
@@ -222,15 +228,15 @@ fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
             let (message, range) = raft_from_wire(raft)?;
             StoreBody::Raft { message, range }
         }
-        store_message::Body::AmIMember(_) => StoreBody::AmIMember,
-        store_message::Body::Sleep(wire::Sleep { regions }) => {
-            StoreBody::Sleep { regions: regions.into_iter().map(asleep_from_wire).collect() }
-        }
+        store_message::Body::AmIMember(_) => StoreBody::CheckStalePeer,
+        store_message::Body::Sleep(wire::Sleep { regions }) => StoreBody::Hibernate {
+            regions: regions.into_iter().map(hibernated_from_wire).collect(),
+        },
         store_message::Body::Wake(_) => StoreBody::Wake,
         store_message::Body::Ping(_) => StoreBody::Ping,
         store_message::Body::Gone(wire::Gone { region }) => {
             let region = region.ok_or(WireError::Invalid("region"))?;
-            StoreBody::Gone { region: region_from_wire(region)? }
+            StoreBody::PeerRemoved { region: region_from_wire(region)? }
         }
         store_message::Body::ReadAt(wire::ReadAt { raft, ts }) => {
             let raft = raft.ok_or(WireError::Invalid("Raft message in a ReadAt message"))?;
@@ -245,15 +251,15 @@ fn from_wire(message: wire::StoreMessage) -> Result<StoreMessage> {
                 ts: TimeStamp(region.ts),
             };
             let regions = regions.into_iter().map(resolved).collect();
-            StoreBody::Resolve { ts: TimeStamp(ts), regions }
+            StoreBody::CheckLeader { ts: TimeStamp(ts), regions }
         }
         store_message::Body::Agree(exceptions) => {
-            let (ts, but) = exceptions_from_wire(exceptions);
-            StoreBody::Agree { ts, but }
+            let (ts, except) = exceptions_from_wire(exceptions);
+            StoreBody::CheckLeaderResponse { ts, except }
         }
         store_message::Body::Resolved(exceptions) => {
-            let (ts, but) = exceptions_from_wire(exceptions);
-            StoreBody::Resolved { ts, but }
+            let (ts, except) = exceptions_from_wire(exceptions);
+            StoreBody::Resolved { ts, except }
         }
     };
     Ok(StoreMessage {

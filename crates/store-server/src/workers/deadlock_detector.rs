@@ -22,7 +22,7 @@ use storage::Storage;
 use tonic::transport::Channel;
 use txn::{
     KeyError, WaitFor,
-    deadlock::{Circle, Deadlocks},
+    deadlock::{Cycle, Deadlocks},
 };
 use types::{Code, TimeStamp};
 
@@ -32,18 +32,18 @@ use crate::{
 };
 
 /// The timeout for connecting to the detector.
-const DIAL_WITHIN: Duration = Duration::from_secs(1);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// This store's wait-for graph, and its connection to the current detector. Clones share the same
 /// state.
 #[derive(Clone)]
 pub(crate) struct DeadlockDetector {
-    inside: Arc<Inside>,
+    inner: Arc<Inner>,
 }
 
-struct Inside {
+struct Inner {
     storage: Storage,
-    placement: SchedulerClient,
+    scheduler: SchedulerClient,
     clock: Arc<dyn Clock>,
     graph: Mutex<Deadlocks>,
     /// The cached channel to the detector, if that is another store.
@@ -53,28 +53,28 @@ struct Inside {
 impl DeadlockDetector {
     pub(crate) fn new(
         storage: Storage,
-        placement: SchedulerClient,
+        scheduler: SchedulerClient,
         clock: Arc<dyn Clock>,
     ) -> DeadlockDetector {
         let (graph, channel) = (Mutex::default(), Mutex::default());
-        let inside = Inside { storage, placement, clock, graph, channel };
-        DeadlockDetector { inside: Arc::new(inside) }
+        let inner = Inner { storage, scheduler, clock, graph, channel };
+        DeadlockDetector { inner: Arc::new(inner) }
     }
 
     /// Adds `edge` to the wait-for graph. Completes with a deadlock error if the edge would create
     /// a cycle, and otherwise never completes. Dropping the future removes the edge.
     pub(crate) async fn detect(&self, edge: WaitFor) -> KeyError {
-        if self.leads() {
-            let mut watch = self.watch();
-            return match watch.wait(edge.clone()) {
-                Some(circle) => circle.into_error(&edge),
+        if self.is_leader() {
+            let mut session = self.session();
+            return match session.wait(edge.clone()) {
+                Some(cycle) => cycle.into_error(&edge),
                 None => pending().await,
             };
         }
-        match self.ask(&edge).await {
-            Ok(circle) => circle.into_error(&edge),
-            Err(refused) => {
-                tracing::debug!(error = %refused, "deadlock detection request failed");
+        match self.detect_remote(&edge).await {
+            Ok(cycle) => cycle.into_error(&edge),
+            Err(error) => {
+                tracing::debug!(error = %error, "deadlock detection request failed");
                 self.forget_channel();
                 pending().await
             }
@@ -82,15 +82,15 @@ impl DeadlockDetector {
     }
 
     /// Returns true if this store is the detector.
-    pub(crate) fn leads(&self) -> bool {
-        let storage = &self.inside.storage;
+    pub(crate) fn is_leader(&self) -> bool {
+        let storage = &self.inner.storage;
         let Some(first) = storage.region_at(&[]) else { return false };
-        storage.raft().views().find(first.id).is_some_and(|view| view.leads_in.is_some())
+        storage.raft().views().find(first.id).is_some_and(|view| view.leader_term.is_some())
     }
 
     /// Opens a session on the local graph. The session's edges are removed when it is dropped.
-    pub(crate) fn watch(&self) -> Watch {
-        Watch { detector: self.clone(), edges: Vec::new() }
+    pub(crate) fn session(&self) -> Session {
+        Session { detector: self.clone(), edges: Vec::new() }
     }
 
     /// Returns all edges in the local graph.
@@ -100,11 +100,11 @@ impl DeadlockDetector {
 
     fn graph(&self) -> MutexGuard<'_, Deadlocks> {
         // Ignoring poisoning is safe, because nothing can panic in the middle of a graph update.
-        self.inside.graph.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.graph.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn channel(&self) -> MutexGuard<'_, Option<Channel>> {
-        self.inside.channel.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn forget_channel(&self) {
@@ -113,7 +113,7 @@ impl DeadlockDetector {
 
     /// Sends `edge` to the store that leads the first region, and waits until that store reports a
     /// cycle.
-    async fn ask(&self, edge: &WaitFor) -> Result<Circle, SchedulerError> {
+    async fn detect_remote(&self, edge: &WaitFor) -> Result<Cycle, SchedulerError> {
         let channel = self.connect().await?;
         let entry = convert_txn::wait_to_proto(edge);
         let tp = DeadlockRequestType::Detect.into();
@@ -121,31 +121,32 @@ impl DeadlockDetector {
         // Send one request and then keep the stream open, because closing it removes the edge.
         let requests =
             futures_util::stream::once(async { request }).chain(futures_util::stream::pending());
-        let mut answers = DeadlockClient::new(channel).detect(requests).await?.into_inner();
-        match answers.next().await {
+        let mut responses = DeadlockClient::new(channel).detect(requests).await?.into_inner();
+        match responses.next().await {
             Some(Ok(found)) => {
                 let chain = found.wait_chain.into_iter().map(convert_txn::wait).collect();
-                Ok(Circle { chain, key: found.deadlock_key })
+                Ok(Cycle { chain, key: found.deadlock_key })
             }
             Some(Err(status)) => Err(status.into()),
-            None => {
-                Err(SchedulerError::new(Code::SchedulerUnreachable, "deadlock detector closed the stream"))
-            }
+            None => Err(SchedulerError::new(
+                Code::SchedulerUnreachable,
+                "deadlock detector closed the stream",
+            )),
         }
     }
 
     async fn connect(&self) -> Result<Channel, SchedulerError> {
-        let Inside { placement, .. } = &*self.inside;
+        let Inner { scheduler, .. } = &*self.inner;
         let cached = self.channel().clone();
         if let Some(channel) = cached {
             return Ok(channel);
         }
         let unreachable = |reason: String| SchedulerError::new(Code::SchedulerUnreachable, reason);
-        let leader = placement.first_leader().await?;
+        let leader = scheduler.first_leader().await?;
         let leader = leader.ok_or_else(|| unreachable("the first region has no leader".into()))?;
-        let address = placement.store_address(leader).await?;
-        let way = client::dial::Way::to(&address, DIAL_WITHIN, placement.security())?;
-        let channel = way.connect().await;
+        let address = scheduler.store_address(leader).await?;
+        let endpoint = client::dial::Dialer::to(&address, DIAL_TIMEOUT, scheduler.security())?;
+        let channel = endpoint.connect().await;
         let channel = channel.map_err(|error| unreachable(client::dial::innermost(&error)))?;
         *self.channel() = Some(channel.clone());
         Ok(channel)
@@ -154,44 +155,44 @@ impl DeadlockDetector {
 
 /// The edges that one waiter or stream has added to the local graph. They are removed when the
 /// session is dropped.
-pub(crate) struct Watch {
+pub(crate) struct Session {
     detector: DeadlockDetector,
     edges: Vec<WaitFor>,
 }
 
-impl Watch {
+impl Session {
     /// Adds an edge. If it would create a cycle, returns the cycle instead.
-    pub(crate) fn wait(&mut self, edge: WaitFor) -> Option<Circle> {
-        let now = self.detector.inside.clock.monotonic().as_millis() as u64;
-        let circle = self.detector.graph().wait(edge.clone(), now);
-        if circle.is_none() {
+    pub(crate) fn wait(&mut self, edge: WaitFor) -> Option<Cycle> {
+        let now = self.detector.inner.clock.monotonic().as_millis() as u64;
+        let cycle = self.detector.graph().wait(edge.clone(), now);
+        if cycle.is_none() {
             self.edges.push(edge);
         }
-        circle
+        cycle
     }
 
     /// Removes an edge.
     pub(crate) fn forget(&mut self, edge: &WaitFor) {
-        self.detector.graph().forget(edge);
+        self.detector.graph().remove_edge(edge);
         self.edges.retain(|other| other != edge);
     }
 
     /// Removes all edges on which the transaction `start_ts` waits.
     pub(crate) fn forget_txn(&mut self, start_ts: TimeStamp) {
-        self.detector.graph().forget_txn(start_ts);
+        self.detector.graph().remove_txn(start_ts);
         self.edges.retain(|other| other.start_ts != start_ts);
     }
 }
 
-impl Drop for Watch {
+impl Drop for Session {
     fn drop(&mut self) {
         let mut graph = self.detector.graph();
-        self.edges.iter().for_each(|edge| graph.forget(edge));
+        self.edges.iter().for_each(|edge| graph.remove_edge(edge));
     }
 }
 
 impl fmt::Debug for DeadlockDetector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("DeadlockDetector").field(&self.inside.storage.ident().store_id).finish()
+        f.debug_tuple("DeadlockDetector").field(&self.inner.storage.ident().store_id).finish()
     }
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use rpc::{net::listen, process::Process, timer};
-use storage::{Storage, VersionCollection};
+use storage::{GcPass, Storage};
 use types::{ApiMode, TimeStamp};
 
 use crate::scheduler_client::{SchedulerClient, SchedulerError};
@@ -16,18 +16,18 @@ use crate::scheduler_client::{SchedulerClient, SchedulerError};
 /// covered their range are also collected then.
 pub(crate) async fn run(
     storage: Storage,
-    placement: SchedulerClient,
+    scheduler: SchedulerClient,
     interval: Duration,
     process: Process,
 ) {
     let mut tick = timer::ticks(interval);
-    let mut pass: Option<VersionCollection> = None;
+    let mut pass: Option<GcPass> = None;
     loop {
         tokio::select! {
             _ = tick.tick() => {}
             () = listen::until_draining(process.phase()) => return,
         }
-        let safe_point = match placement.gc_safe_point().await {
+        let safe_point = match scheduler.gc_safe_point().await {
             Ok(safe_point) => safe_point,
             Err(error) => {
                 tracing::debug!(%error, code = %error.code, "failed to fetch GC safe point from scheduler");
@@ -37,23 +37,23 @@ pub(crate) async fn run(
         if safe_point == TimeStamp::ZERO {
             continue;
         }
-        if let Err(error) = learn_key_mode(&storage, &placement).await {
+        if let Err(error) = learn_key_mode(&storage, &scheduler).await {
             tracing::debug!(%error, code = %error.code, "failed to fetch key mode from scheduler");
             continue;
         }
         let pass = match &mut pass {
             Some(pass) if safe_point <= pass.safe_point() => {
                 if pass.is_finished() {
-                    pass.look_again(&storage);
+                    pass.queue_new_leaders(&storage);
                 }
                 pass
             }
-            _ => pass.insert(VersionCollection::new(&storage, safe_point)),
+            _ => pass.insert(GcPass::new(&storage, safe_point)),
         };
-        let (mut keys, is_done) = (0, pass.is_finished());
+        let (mut keys, was_finished) = (0, pass.is_finished());
         while !pass.is_finished() {
             match pass.step(&storage).await {
-                Ok(some) => keys += some,
+                Ok(count) => keys += count,
                 Err(error) => {
                     tracing::warn!(%safe_point, %error, code = %error.code(), "MVCC GC failed");
                     break;
@@ -64,7 +64,7 @@ pub(crate) async fn run(
             }
             tokio::task::yield_now().await;
         }
-        if pass.is_finished() && !is_done {
+        if pass.is_finished() && !was_finished {
             tracing::info!(%safe_point, keys, "MVCC GC finished");
         }
     }
@@ -74,13 +74,13 @@ pub(crate) async fn run(
 /// that received its regions from other stores may not know that they contain transactional data.
 pub(crate) async fn learn_key_mode(
     storage: &Storage,
-    placement: &SchedulerClient,
+    scheduler: &SchedulerClient,
 ) -> Result<(), SchedulerError> {
     if storage.ident().api == ApiMode::V1
         && storage.key_mode().is_none()
-        && let Some(held) = placement.cluster_state().await?.key_mode
+        && let Some(key_mode) = scheduler.cluster_state().await?.key_mode
     {
-        storage.learn_key_mode(held);
+        storage.set_key_mode(key_mode);
     }
     Ok(())
 }

@@ -18,13 +18,13 @@ use crate::scheduler_client::SchedulerClient;
 
 /// After a scan, the next one is delayed by this multiple of its duration. Scanning a million locks
 /// is slow, and this limits scans to a tenth of one CPU core.
-const REST: u32 = 9;
+const COOLDOWN_FACTOR: u32 = 9;
 
 /// Runs the resolved-ts lock scans of a store.
 #[derive(Clone, Debug)]
 pub(crate) struct Resolver {
     storage: Storage,
-    placement: SchedulerClient,
+    scheduler: SchedulerClient,
     runtime: Handle,
     clock: Arc<dyn Clock>,
     is_busy: Arc<AtomicBool>,
@@ -34,37 +34,37 @@ impl Resolver {
     /// Creates a resolver. Must be called on the Tokio runtime that should run the scans.
     pub(crate) fn new(
         storage: Storage,
-        placement: SchedulerClient,
+        scheduler: SchedulerClient,
         clock: Arc<dyn Clock>,
     ) -> Resolver {
         let (runtime, is_busy) = (Handle::current(), Arc::default());
-        Resolver { storage, placement, runtime, clock, is_busy }
+        Resolver { storage, scheduler, runtime, clock, is_busy }
     }
 
     /// Starts a scan that the raftstore requested after tick `since`. Does nothing while another
     /// scan is in flight or during the cooldown after a long scan. The raftstore repeats the
     /// request later.
-    pub(crate) fn look(&self, since: u64) {
+    pub(crate) fn start_scan(&self, since: u64) {
         if self.is_busy.swap(true, Ordering::AcqRel) {
             return;
         }
         let this = self.clone();
         self.runtime.spawn(async move {
-            let took = this.look_now(since).await;
+            let took = this.scan(since).await;
             if Duration::from_millis(1) < took {
-                tokio::time::sleep(took * REST).await;
+                tokio::time::sleep(took * COOLDOWN_FACTOR).await;
             }
             this.is_busy.store(false, Ordering::Release);
         });
     }
 
     /// Runs one scan and returns its duration, which is an upper bound on its CPU time.
-    async fn look_now(&self, since: u64) -> Duration {
-        if let Err(error) = learn_key_mode(&self.storage, &self.placement).await {
+    async fn scan(&self, since: u64) -> Duration {
+        if let Err(error) = learn_key_mode(&self.storage, &self.scheduler).await {
             tracing::debug!(%error, code = %error.code, "failed to fetch key mode from scheduler");
         }
         let Some(ts) = self.storage.ts_to_resolve().await else { return Duration::ZERO };
-        let (storage, began) = (self.storage.clone(), self.clock.monotonic());
+        let (storage, start) = (self.storage.clone(), self.clock.monotonic());
         match tokio::task::spawn_blocking(move || storage.resolve(since, ts)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
@@ -72,6 +72,6 @@ impl Resolver {
             }
             Err(error) => tracing::warn!(%error, "resolved-ts lock scan panicked or was cancelled"),
         }
-        self.clock.monotonic() - began
+        self.clock.monotonic() - start
     }
 }

@@ -3,6 +3,6 @@
 #![forbid(unsafe_code)]
 
 fn main() -> std::process::ExitCode {
-    tinykv::cli::when_memory_is_short(allocator::memory_is_short);
+    tinykv::cli::set_memory_pressure_hook(allocator::set_memory_pressure);
     tinykv::cli::main()
 }

@@ -24,10 +24,14 @@ const NEVER_AFTER_SECONDS: u64 = 253_402_300_799;
 
 /// Arguments for `tinykv barriers`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv barriers               list the barriers\n  \
-    tinykv barriers remove NAME   remove a barrier (requires the admin role)\n\n\
-    A GC barrier (service safe point) stops garbage collection from removing MVCC versions that a backup or another client still needs. Each backup leaves the barrier tinykv-backup-NAME in place for two days, so that the next backup can be incremental. If you remove that barrier, a running backup can fail, and the next backup may have to read all data.")]
+#[command(
+    after_long_help = "Examples:\n  tinykv barriers               list the barriers\n  tinykv barriers remove \
+     NAME   remove a barrier (requires the admin role)\n\n\
+     A GC barrier (service safe point) stops garbage collection from removing MVCC versions that \
+     a backup or another client still needs. Each backup leaves the barrier tinykv-backup-NAME in \
+     place for two days, so that the next backup can be incremental. If you remove that barrier, \
+     a running backup can fail, and the next backup may have to read all data."
+)]
 pub(super) struct BarriersArgs {
     #[command(subcommand)]
     action: Option<Action>,
@@ -69,7 +73,7 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
             .with_remedy("run `tinykv barriers` to list the barriers"));
     };
     let encoded: String = barrier.name.bytes().map(|byte| format!("%{byte:02X}")).collect();
-    block_on(pd::ask(global, Method::Delete, &format!("gc/safepoint/{encoded}")))?;
+    block_on(pd::request(global, Method::Delete, &format!("gc/safepoint/{encoded}")))?;
     if !global.quiet {
         writeln!(io::stderr().lock(), "removed the GC barrier {name}")?;
     }
@@ -78,7 +82,7 @@ pub(super) fn run(global: &Global, args: BarriersArgs) -> Result<(), CliError> {
 
 /// Fetches the GC barriers from the scheduler, oldest first.
 pub(super) async fn list(global: &Global, now_ms: u64) -> Result<Vec<Barrier>, CliError> {
-    Ok(parse(&pd::ask(global, Method::Get, "gc/safepoint").await?, now_ms))
+    Ok(parse(&pd::request(global, Method::Get, "gc/safepoint").await?, now_ms))
 }
 
 /// Parses the response to `GET gc/safepoint`.
@@ -112,7 +116,9 @@ pub(super) fn show(barriers: &[Barrier], format: Format) -> String {
     };
     match format {
         Format::Json => {
-            let line = |barrier| serde_json::to_string(barrier).expect("barrier should serialize to JSON") + "\n";
+            let line = |barrier| {
+                serde_json::to_string(barrier).expect("barrier should serialize to JSON") + "\n"
+            };
             barriers.iter().map(line).collect()
         }
         Format::Plain => {
@@ -123,13 +129,13 @@ pub(super) fn show(barriers: &[Barrier], format: Format) -> String {
         Format::Table => {
             let columns =
                 ["GC BARRIER", "SAFE POINT", "AGE", "EXPIRES IN"].map(|name| (name, Align::Left));
-            table(&columns, barriers.iter().map(|barrier| row(barrier, span)))
+            table(&columns, barriers.iter().map(|barrier| row(barrier, format_duration)))
         }
     }
 }
 
 /// Formats a duration using its two largest units, e.g. `3h 20m`.
-fn span(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds}s"),

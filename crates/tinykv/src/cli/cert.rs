@@ -12,7 +12,7 @@ use runtime::{Clock as _, real::RealClock};
 use serde_json::json;
 use tls::{
     Files, Kind, Security, Urgency,
-    authority::{self, Purpose, Wanted},
+    authority::{self, CertificateSpec, Purpose},
 };
 
 use super::{
@@ -24,21 +24,25 @@ use super::{
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// How far certificates are backdated, to tolerate clock skew between machines.
-const BEFORE: Duration = DAY;
+const BACKDATE: Duration = DAY;
 
 /// The loopback names that every node certificate includes, so that local clients can connect.
-const OWN_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Arguments for `tinykv cert`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "To set up TLS for a new cluster, create a CA and issue certificates:\n  \
-    tinykv cert ca --dir tls\n  \
-    tinykv cert issue --dir tls --name node1 --role peer --host 10.0.0.1\n  \
-    tinykv cert issue --dir tls --name app --role write\n\n\
-    Give each node and each client ca.pem and its own certificate and key:\n  \
-    tinykv start --ca ca.pem --cert node1.pem --key node1-key.pem ...\n  \
-    tinykv get hello --ca ca.pem --cert app.pem --key app-key.pem\n\n\
-    By default, every certificate has full access. To enforce roles, copy roles.toml to each node and start the node with --config security.roles-path=roles.toml. Running nodes reload these files when they change. Do not distribute ca-key.pem: anyone who has it can issue certificates that the cluster trusts.")]
+#[command(
+    after_long_help = "To set up TLS for a new cluster, create a CA and issue certificates:\n  tinykv cert ca \
+         --dir tls\n  tinykv cert issue --dir tls --name node1 --role peer --host 10.0.0.1\n  \
+         tinykv cert issue --dir tls --name app --role write\n\n\
+         Give each node and each client ca.pem and its own certificate and key:\n  tinykv start \
+         --ca ca.pem --cert node1.pem --key node1-key.pem ...\n  tinykv get hello --ca ca.pem \
+         --cert app.pem --key app-key.pem\n\n\
+         By default, every certificate has full access. To enforce roles, copy roles.toml to each \
+         node and start the node with --config security.roles-path=roles.toml. Running nodes \
+         reload these files when they change. Do not distribute ca-key.pem: anyone who has it can \
+         issue certificates that the cluster trusts."
+)]
 pub(super) struct CertArgs {
     #[command(subcommand)]
     command: CertCommand,
@@ -99,21 +103,23 @@ enum Role {
 /// Runs `tinykv cert`.
 pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
     let now = RealClock::new().wall();
-    let valid = |days: u32| now.saturating_sub(BEFORE)..now + DAY * days;
+    let valid = |days: u32| now.saturating_sub(BACKDATE)..now + DAY * days;
     let files = match args.command {
         CertCommand::Ca { dir, days } => {
-            let certificate = authority::create(&dir, valid(days)).map_err(failed)?;
+            let certificate = authority::create(&dir, valid(days)).map_err(cert_error)?;
             vec![("ca", certificate)]
         }
         CertCommand::Issue { dir, name, role, prefix, mut hosts, days } => {
             match &prefix {
                 // An unset variable in a script must not grant access to all keys.
                 Some(Key(key)) if key.is_empty() => {
-                    return Err(CliError::usage("--prefix must not be empty; omit it to grant access to all keys"));
+                    return Err(CliError::usage(
+                        "--prefix must not be empty; omit it to grant access to all keys",
+                    ));
                 }
                 Some(_) if !matches!(role, Role::Read | Role::Write) => {
-                    let message =
-                        "--prefix requires the read or write role; the admin and peer roles always cover all keys";
+                    let message = "--prefix requires the read or write role; the admin and peer roles \
+                         always cover all keys";
                     return Err(CliError::usage(message));
                 }
                 _ => {}
@@ -123,13 +129,13 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
                 Role::Read | Role::Write | Role::Admin => Purpose::Client,
             };
             if purpose == Purpose::Node {
-                hosts.extend(OWN_MACHINE.map(str::to_owned));
+                hosts.extend(LOOPBACK_HOSTS.map(str::to_owned));
             }
-            let wanted = Wanted { name, hosts, purpose, valid: valid(days) };
-            let (certificate, key) = authority::issue(&dir, &wanted).map_err(failed)?;
+            let wanted = CertificateSpec { name, hosts, purpose, valid: valid(days) };
+            let (certificate, key) = authority::issue(&dir, &wanted).map_err(cert_error)?;
             let roles = dir.join("roles.toml");
             write_role(&roles, &wanted.name, role, prefix.as_ref()).map_err(|error| {
-                failed(tls::Error::new(format!("{}: {error}", roles.display())))
+                cert_error(tls::Error::new(format!("{}: {error}", roles.display())))
             })?;
             if !global.quiet {
                 let files =
@@ -139,7 +145,7 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
             vec![("cert", certificate), ("key", key), ("roles", roles)]
         }
     };
-    io::stdout().lock().write_all(made(&files, global.output).as_bytes())?;
+    io::stdout().lock().write_all(format_files(&files, global.output).as_bytes())?;
     Ok(())
 }
 
@@ -147,8 +153,8 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
 /// the CA is near or past its expiry.
 fn advice(files: Files, roles: &Path, now: Duration) -> String {
     let mut text = format!(
-        "note: roles are not enforced unless every node sets security.roles-path to a copy of {}; without it, every \
-         certificate has full access\n",
+        "note: roles are not enforced unless every node sets security.roles-path to a copy of {}; \
+         without it, every certificate has full access\n",
         roles.display()
     );
     let report = Security::open(files).ok().and_then(|security| security.report());
@@ -162,13 +168,13 @@ fn advice(files: Files, roles: &Path, now: Duration) -> String {
 
 /// Formats the paths of the created files. Plain and JSON output label each path with the option or
 /// setting that takes it.
-fn made(files: &[(&str, PathBuf)], format: Format) -> String {
-    let line = |(what, path): &(&str, PathBuf)| format!("{what}\t{}\n", path.display());
+fn format_files(files: &[(&str, PathBuf)], format: Format) -> String {
+    let line = |(label, path): &(&str, PathBuf)| format!("{label}\t{}\n", path.display());
     match format {
         Format::Table => files.iter().map(|(_, path)| format!("{}\n", path.display())).collect(),
         Format::Plain => files.iter().map(line).collect(),
         Format::Json => {
-            let pairs = files.iter().map(|(what, path)| (*what, path.display().to_string()));
+            let pairs = files.iter().map(|(label, path)| (*label, path.display().to_string()));
             format!("{}\n", pairs.collect::<serde_json::Value>())
         }
     }
@@ -180,7 +186,8 @@ fn write_role(file: &Path, name: &str, role: Role, prefix: Option<&Key>) -> io::
     let old = match std::fs::read_to_string(file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            "# Maps each certificate name to its role: read, write, admin, or peer (for nodes).\n".to_owned()
+            "# Maps each certificate name to its role: read, write, admin, or peer (for nodes).\n"
+                .to_owned()
         }
         Err(error) => return Err(error),
     };
@@ -200,7 +207,7 @@ fn with_role(text: &str, name: &str, role: Role, prefix: Option<&Key>) -> String
     format!("{others}\"{name}\" = {}\n", json!(format!("{}{prefix}", role.get_name())))
 }
 
-fn failed(error: tls::Error) -> CliError {
+fn cert_error(error: tls::Error) -> CliError {
     CliError::new(error.code(), error.to_string())
         .with_cause("The CA or the certificate could not be created.")
         .with_remedy("see `tinykv cert --help` for examples")
@@ -211,16 +218,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_shown_under_the_options_that_name_them() {
+    fn created_files_are_labelled_by_option() {
         let files = [("cert", PathBuf::from("tls/a.pem")), ("key", PathBuf::from("tls/a-key.pem"))];
-        assert_eq!(made(&files, Format::Table), "tls/a.pem\ntls/a-key.pem\n");
-        assert_eq!(made(&files, Format::Plain), "cert\ttls/a.pem\nkey\ttls/a-key.pem\n");
+        assert_eq!(format_files(&files, Format::Table), "tls/a.pem\ntls/a-key.pem\n");
+        assert_eq!(format_files(&files, Format::Plain), "cert\ttls/a.pem\nkey\ttls/a-key.pem\n");
         let json = "{\"cert\":\"tls/a.pem\",\"key\":\"tls/a-key.pem\"}\n";
-        assert_eq!(made(&files, Format::Json), json);
+        assert_eq!(format_files(&files, Format::Json), json);
     }
 
     #[test]
-    fn a_name_has_one_role_and_other_lines_stay() {
+    fn with_role_replaces_role_and_keeps_other_lines() {
         let text =
             with_role("# who\n\"app\" = \"read\"\nops = \"admin\"\n", "app", Role::Write, None);
         assert_eq!(text, "# who\nops = \"admin\"\n\"app\" = \"write\"\n");

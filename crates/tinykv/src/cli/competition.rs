@@ -67,9 +67,9 @@ pub(super) fn run(global: &Global, args: CompetitionArgs) -> Result<(), CliError
 }
 
 async fn compete(args: CompetitionArgs) -> Result<Report, CliError> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let cluster = Cluster::builder()
-        .data_dir(folder.path())
+        .data_dir(dir.path())
         .stores(STORES)
         .configure(|config| {
             config.raftstore.raft_log_gc_count_limit = 100;
@@ -80,7 +80,7 @@ async fn compete(args: CompetitionArgs) -> Result<Report, CliError> {
         .start()
         .await?;
     let client = cluster.client().await?;
-    until_replicated(&client).await?;
+    wait_until_replicated(&client).await?;
 
     let clock = Arc::new(RealClock::new());
     let shared = Arc::new(Shared {
@@ -89,22 +89,22 @@ async fn compete(args: CompetitionArgs) -> Result<Report, CliError> {
         until: args.seconds.map(|seconds| clock.monotonic() + seconds),
         clock: Arc::clone(&clock),
     });
-    let began = clock.monotonic();
+    let start = clock.monotonic();
     let mut clients = tokio::task::JoinSet::new();
     for number in 0..args.clients {
-        clients.spawn(compete_alone(client.raw(), number, Arc::clone(&shared)));
+        clients.spawn(run_client(client.raw(), number, Arc::clone(&shared)));
     }
     let (mut gets, mut puts) = (0, Vec::new());
-    while let Some(done) = clients.join_next().await {
-        let done = done.map_err(|error| CliError::new(types::Code::Bug, error.to_string()))??;
-        gets += done.gets;
-        puts.extend(done.puts);
+    while let Some(stats) = clients.join_next().await {
+        let stats = stats.map_err(|error| CliError::new(types::Code::Bug, error.to_string()))??;
+        gets += stats.gets;
+        puts.extend(stats.puts);
     }
-    let seconds = (clock.monotonic() - began).as_secs_f64();
+    let seconds = (clock.monotonic() - start).as_secs_f64();
     puts.sort_unstable();
-    let at = |share: f64| {
-        let index = ((puts.len() as f64 * share) as usize).min(puts.len().saturating_sub(1));
-        puts.get(index).map_or(0.0, |took: &Duration| took.as_secs_f64() * 1e3)
+    let percentile_ms = |quantile: f64| {
+        let index = ((puts.len() as f64 * quantile) as usize).min(puts.len().saturating_sub(1));
+        puts.get(index).map_or(0.0, |latency: &Duration| latency.as_secs_f64() * 1e3)
     };
     let regions = client.regions(KeyRange::all(), REGIONS_MAX).await?.len();
     let report = Report {
@@ -112,8 +112,8 @@ async fn compete(args: CompetitionArgs) -> Result<Report, CliError> {
         gets,
         seconds,
         tasks_per_second: puts.len() as f64 / seconds,
-        put_p50_ms: at(0.5),
-        put_p99_ms: at(0.99),
+        put_p50_ms: percentile_ms(0.5),
+        put_p99_ms: percentile_ms(0.99),
         regions,
         resident_bytes: server::resident_bytes().unwrap_or(0),
     };
@@ -131,28 +131,33 @@ struct Shared {
 
 /// The put latencies and get count of one client.
 #[derive(Default)]
-struct Done {
+struct ClientStats {
     puts: Vec<Duration>,
     gets: u64,
 }
 
-async fn compete_alone(raw: RawClient, number: u32, shared: Arc<Shared>) -> Result<Done, CliError> {
+async fn run_client(
+    raw: RawClient,
+    number: u32,
+    shared: Arc<Shared>,
+) -> Result<ClientStats, CliError> {
     let raw = raw.with_timeout(limits::DRAIN_TIMEOUT);
-    let mut done = Done::default();
+    let mut stats = ClientStats::default();
     loop {
-        let began = shared.clock.monotonic();
+        let start = shared.clock.monotonic();
         let task = shared.next.fetch_add(1, Ordering::Relaxed);
-        if shared.tasks <= task || shared.until.is_some_and(|until| until <= began) {
-            return Ok(done);
+        if shared.tasks <= task || shared.until.is_some_and(|until| until <= start) {
+            return Ok(stats);
         }
         let key = Bytes::from(format!("{number:02}{task:08}"));
         raw.put(key.clone(), format!("x {task} y")).await?;
-        done.puts.push(shared.clock.monotonic() - began);
+        stats.puts.push(shared.clock.monotonic() - start);
         // Read back every second key. The workload does not specify which half is read.
         if task.is_multiple_of(2) {
-            done.gets += 1;
+            stats.gets += 1;
             if raw.get(key.clone()).await?.is_none() {
-                let message = format!("key {} not found after a successful put", types::key::display(&key));
+                let message =
+                    format!("key {} not found after a successful put", types::key::display(&key));
                 return Err(CliError::new(types::Code::Bug, message));
             }
         }
@@ -160,13 +165,13 @@ async fn compete_alone(raw: RawClient, number: u32, shared: Arc<Shared>) -> Resu
 }
 
 /// Waits until every region has a voter on every store.
-async fn until_replicated(client: &Client) -> Result<(), CliError> {
+async fn wait_until_replicated(client: &Client) -> Result<(), CliError> {
     loop {
         let regions = client.regions(KeyRange::all(), REGIONS_MAX).await?;
-        let is_whole = |peers: &[types::Peer]| {
+        let is_replicated = |peers: &[types::Peer]| {
             peers.len() == STORES && peers.iter().all(|peer| peer.role == PeerRole::Voter)
         };
-        if regions.iter().all(|region| is_whole(&region.region.peers)) {
+        if regions.iter().all(|region| is_replicated(&region.region.peers)) {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -69,7 +69,7 @@ pub(super) fn run(global: &Global, args: ConfigArgs) -> Result<(), CliError> {
                 ..Sources::new(Base::Server)
             };
             let loaded = config::load(sources).map_err(CliError::from)?;
-            out.write_all(checked(&file, &loaded, global.output).as_bytes())?;
+            out.write_all(format_check_result(&file, &loaded, global.output).as_bytes())?;
         }
         ConfigCommand::Sample => out.write_all(config::sample().as_bytes())?,
     }
@@ -170,13 +170,14 @@ pub(super) fn read(path: &Path) -> Result<File, CliError> {
 
 impl From<LoadError> for CliError {
     fn from(error: LoadError) -> CliError {
-        let only_early = error.problems.iter().all(|problem| problem.code == Code::NotAvailableYet);
+        let only_unimplemented =
+            error.problems.iter().all(|problem| problem.code == Code::NotAvailableYet);
         let report = |problem: &Problem| {
             CliError::new(problem.code, problem.to_string()).with_remedy(problem.remedy())
         };
         let reports = error.problems.iter().map(report).reduce(CliError::and);
         let all = reports.unwrap_or_else(|| CliError::new(error.code(), error.to_string()));
-        all.with_exit(if only_early { Exit::Refused } else { Exit::Config })
+        all.with_exit(if only_unimplemented { Exit::Refused } else { Exit::Config })
     }
 }
 
@@ -216,7 +217,7 @@ fn show(loaded: &Loaded, with_origin: bool, format: Format) -> String {
     }
 }
 
-fn checked(file: &Path, loaded: &Loaded, format: Format) -> String {
+fn format_check_result(file: &Path, loaded: &Loaded, format: Format) -> String {
     let set =
         loaded.origins.values().filter(|origin| matches!(origin, config::Origin::File(_))).count();
     match format {
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn show_names_the_origin_of_every_value() {
+    fn show_prints_origin_of_each_value() {
         let loaded = loaded("[memory]\nlimit = \"1GB\"\n");
         let table = show(&loaded, true, Format::Table);
         let some: Vec<&str> = table
@@ -293,19 +294,20 @@ mod tests {
     #[test]
     fn check_counts_settings_and_shows_warnings() {
         let loaded = loaded("[memory]\nlimit = \"1GB\"\n[rocksdb]\nmax-open-files = 1\n");
-        insta::assert_snapshot!(checked(Path::new("tinykv.toml"), &loaded, Format::Table), @"
+        insta::assert_snapshot!(format_check_result(Path::new("tinykv.toml"), &loaded, Format::Table), @"
         warn[TK1024]: tinykv.toml:4:1 rocksdb.max-open-files has no effect here
           try    they are TiKV's or PD's; `tinykv config sample` prints ours
         tinykv.toml: valid, 1 setting, 1 warning
         ");
         let json: serde_json::Value =
-            serde_json::from_str(&checked(Path::new("f"), &loaded, Format::Json)).unwrap();
+            serde_json::from_str(&format_check_result(Path::new("f"), &loaded, Format::Json))
+                .unwrap();
         assert_eq!((&json["ok"], &json["settings"]), (&true.into(), &1.into()));
         assert_eq!(json["warnings"][0]["code"], "TK1024");
     }
 
     #[test]
-    fn all_problems_of_a_configuration_are_one_error_with_exit_code_3() {
+    fn config_problems_combine_into_one_error() {
         let exit = |settings: &[&str]| {
             let settings = settings.iter().map(|setting| (*setting).to_owned()).collect();
             let error = config::load(Sources { settings, ..Sources::new(Base::Dev) }).unwrap_err();
@@ -325,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_not_there_is_a_configuration_error() {
+    fn missing_file_is_config_error() {
         assert_eq!(read(Path::new("/nowhere/tinykv.toml")).unwrap_err().exit(), Exit::Config);
     }
 }

@@ -12,7 +12,7 @@ pub(super) fn confirm(yes: bool, question: &str) -> Result<(), CliError> {
     if yes {
         return Ok(());
     }
-    let refused = |message: &str| {
+    let rejected = |message: &str| {
         CliError::new(Code::InvalidRequest, message)
             .with_cause("The operation cannot be undone and was not confirmed.")
             .with_remedy("rerun the command with --yes")
@@ -20,8 +20,10 @@ pub(super) fn confirm(yes: bool, question: &str) -> Result<(), CliError> {
     };
     match prompt(&format!("{question} Type yes to confirm:"))?.as_deref() {
         Some("yes") => Ok(()),
-        Some(_) => Err(refused("aborted; nothing was changed")),
-        None => Err(refused("nothing was changed: --yes is required when standard input is not a terminal")),
+        Some(_) => Err(rejected("aborted; nothing was changed")),
+        None => Err(rejected(
+            "nothing was changed: --yes is required when standard input is not a terminal",
+        )),
     }
 }
 

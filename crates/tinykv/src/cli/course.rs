@@ -38,7 +38,8 @@ use crate::course_flags::{normalise, parse_bool};
 #[derive(Debug, Parser)]
 #[command(name = "tinykv-server", disable_version_flag = true, max_term_width = 100)]
 #[command(
-    after_help = "Flags take one or two dashes, as -x v or -x=v. The environment variable LOG_LEVEL sets the log level, and TINYKV_SECTION__KEY overrides any setting."
+    after_help = "Flags take one or two dashes, as -x v or -x=v. The environment variable LOG_LEVEL sets \
+         the log level, and TINYKV_SECTION__KEY overrides any setting."
 )]
 struct StoreFlags {
     /// Comma-separated list of scheduler addresses [default: 127.0.0.1:2379].
@@ -71,7 +72,8 @@ struct StoreFlags {
 #[derive(Debug, Parser)]
 #[command(name = "tinyscheduler-server", disable_version_flag = true, max_term_width = 100)]
 #[command(
-    after_help = "Flags take one or two dashes, as -x v or -x=v. The environment variable LOG_LEVEL sets the log level, and TINYKV_SECTION__KEY overrides any setting."
+    after_help = "Flags take one or two dashes, as -x v or -x=v. The environment variable LOG_LEVEL sets \
+         the log level, and TINYKV_SECTION__KEY overrides any setting."
 )]
 struct SchedulerFlags {
     /// TOML configuration file, in tinykv, TinyKV course or PD format.
@@ -153,7 +155,7 @@ pub fn tinyscheduler_server() -> ExitCode {
 
 /// Returns the entry point of the course binary that this process was invoked as, if any. Packages
 /// install both names as links to `tinykv`.
-pub(super) fn of_this_name() -> Option<fn() -> ExitCode> {
+pub(super) fn entry_point_for_argv0() -> Option<fn() -> ExitCode> {
     let path = std::env::args_os().next()?;
     match Path::new(&path).file_name()?.to_str()? {
         "tinykv-server" => Some(tinykv_server),
@@ -192,7 +194,7 @@ impl From<StoreFlags> for Program {
     fn from(flags: StoreFlags) -> Program {
         let settings = [
             ("-scheduler", "pd.endpoints", flags.scheduler),
-            ("-addr", "server.addr", flags.addr.map(every_interface)),
+            ("-addr", "server.addr", flags.addr.map(expand_wildcard_addr)),
             ("-path", "node.data-dir", flags.path),
             ("-loglevel", "log.level", flags.loglevel),
             ("-status-addr", "server.status-addr", flags.status_addr),
@@ -207,7 +209,7 @@ impl From<StoreFlags> for Program {
             },
             config: flags.config,
             config_check: false,
-            flags: given(settings),
+            flags: to_overrides(settings),
             ready_file: flags.ready_file,
             version: flags.version,
         }
@@ -245,7 +247,7 @@ impl From<SchedulerFlags> for Program {
             },
             config: flags.config,
             config_check: flags.config_check,
-            flags: given(settings),
+            flags: to_overrides(settings),
             ready_file: flags.ready_file,
             version: flags.version,
         }
@@ -254,7 +256,7 @@ impl From<SchedulerFlags> for Program {
 
 /// Converts the flags that were passed into setting overrides. As in the course binaries, an empty
 /// value selects the default.
-fn given<const N: usize>(settings: [(&str, &str, Option<String>); N]) -> Vec<Flag> {
+fn to_overrides<const N: usize>(settings: [(&str, &str, Option<String>); N]) -> Vec<Flag> {
     settings
         .into_iter()
         .filter_map(|(flag, setting, value)| {
@@ -265,7 +267,7 @@ fn given<const N: usize>(settings: [(&str, &str, Option<String>); N]) -> Vec<Fla
 }
 
 /// Expands Go's `:20160` shorthand, which means all interfaces, to `0.0.0.0:20160`.
-fn every_interface(addr: String) -> String {
+fn expand_wildcard_addr(addr: String) -> String {
     if addr.starts_with(':') { format!("0.0.0.0{addr}") } else { addr }
 }
 
@@ -279,7 +281,7 @@ fn run(program: Program) -> ExitCode {
                 exit @ (Exit::Ok | Exit::Usage | Exit::Config | Exit::Refused) => exit,
                 _ => Exit::Failed,
             };
-            error.with_exit(exit).report(&plain())
+            error.with_exit(exit).report(&default_global())
         }
     }
 }
@@ -312,7 +314,7 @@ fn try_run(program: Program) -> Result<ExitCode, CliError> {
         roles: program.roles,
         ready_file: program.ready_file,
         print_ready: false,
-        watched: false,
+        interactive: false,
         color: Color::Auto.stderr() == Style::Coloured,
         flags: program.names,
     };
@@ -323,7 +325,7 @@ fn try_run(program: Program) -> Result<ExitCode, CliError> {
 }
 
 /// Returns default global options for error reporting. The course binaries have no flags for them.
-fn plain() -> Global {
+fn default_global() -> Global {
     Global {
         named_endpoints: Vec::new(),
         ca_path: None,
@@ -358,8 +360,9 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_the_store() {
-        let line = "-scheduler http://10.0.0.1:2379,10.0.0.2:2379 --addr=127.0.0.1:20161 -path=d -loglevel warn";
+    fn store_flags_map_to_settings() {
+        let line = "-scheduler http://10.0.0.1:2379,10.0.0.2:2379 --addr=127.0.0.1:20161 -path=d \
+             -loglevel warn";
         let config = configured(program::<StoreFlags>(line)).unwrap().config;
         assert_eq!(config.scheduler.endpoints, ["10.0.0.1:2379", "10.0.0.2:2379"]);
         assert_eq!(config.server.addr, "127.0.0.1:20161");
@@ -376,10 +379,11 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_the_scheduler() {
-        let line = "-name pd -data-dir d -client-urls http://127.0.0.1:1234 -advertise-client-urls http://h:1234 \
-                    -peer-urls http://127.0.0.1:2380 -initial-cluster pd=http://127.0.0.1:2380 -L debug -log-file f \
-                    -force-new-cluster=false -config-check -cacert=";
+    fn scheduler_flags_map_to_settings() {
+        let line = "-name pd -data-dir d -client-urls http://127.0.0.1:1234 -advertise-client-urls \
+             http://h:1234 -peer-urls http://127.0.0.1:2380 -initial-cluster \
+             pd=http://127.0.0.1:2380 -L debug -log-file f -force-new-cluster=false -config-check \
+             -cacert=";
         let program = program::<SchedulerFlags>(line);
         assert!(program.config_check);
         let loaded = configured(program).unwrap();
@@ -391,14 +395,14 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_kept_is_refused() {
+    fn multi_member_initial_cluster_is_rejected() {
         let line = "-initial-cluster a=http://h:1,b=http://h:2";
         let error = CliError::from(configured(program::<SchedulerFlags>(line)).unwrap_err());
         assert_eq!(error.exit(), Exit::Refused);
     }
 
     #[test]
-    fn words_and_unknown_flags_are_errors_of_usage() {
+    fn positional_arguments_and_bad_flags_are_usage_errors() {
         let parsed = |line: &str| {
             let args = std::iter::once("program").chain(line.split(' ')).map(OsString::from);
             parse::<SchedulerFlags>(args)

@@ -30,7 +30,7 @@ use super::{
 
 /// Options that select the data a command operates on: column family, key mode and keyspace.
 #[derive(Clone, Debug, Default, Args)]
-pub(super) struct SpaceArgs {
+pub(super) struct ScopeArgs {
     /// Column family to use: default, lock or write.
     #[arg(long, value_name = "CF", default_value = "default", value_parser = parse_cf, help_heading = "Data")]
     pub cf: Cf,
@@ -67,7 +67,7 @@ pub(super) struct GetArgs {
     #[arg(long)]
     bare: bool,
     #[command(flatten)]
-    space: SpaceArgs,
+    space: ScopeArgs,
 }
 
 /// Arguments for `tinykv put`.
@@ -83,7 +83,7 @@ pub(super) struct PutArgs {
     #[arg(long, value_name = "DURATION", value_parser = output::parse_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
-    space: SpaceArgs,
+    space: ScopeArgs,
 }
 
 /// Arguments for `tinykv delete`.
@@ -99,13 +99,14 @@ pub(super) struct DeleteArgs {
     #[arg(long, requires = "prefix")]
     yes: bool,
     #[command(flatten)]
-    space: SpaceArgs,
+    space: ScopeArgs,
 }
 
 /// Arguments for `tinykv delete-range`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "The deletion is not atomic: it proceeds one region at a time. Transactional keys are deleted in batches of 1,024 keys per transaction."
+    after_long_help = "The deletion is not atomic: it proceeds one region at a time. Transactional keys are \
+         deleted in batches of 1,024 keys per transaction."
 )]
 pub(super) struct DeleteRangeArgs {
     /// Start of the range (inclusive).
@@ -118,7 +119,7 @@ pub(super) struct DeleteRangeArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    space: SpaceArgs,
+    space: ScopeArgs,
 }
 
 /// Arguments for `tinykv scan`.
@@ -143,7 +144,7 @@ pub(super) struct ScanArgs {
     #[arg(long, value_name = "KEY", value_parser = parse_key, conflicts_with_all = ["start", "end"])]
     prefix: Option<Key>,
     #[command(flatten)]
-    space: SpaceArgs,
+    space: ScopeArgs,
 }
 
 /// Arguments for `tinykv cas`.
@@ -168,7 +169,7 @@ pub(super) struct CasArgs {
     #[arg(long, value_name = "DURATION", value_parser = output::parse_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
-    space: SpaceArgs,
+    space: ScopeArgs,
 }
 
 /// A parsed data command.
@@ -261,7 +262,7 @@ pub(super) fn delete_range(global: &Global, args: DeleteRangeArgs) -> Result<(),
 /// and asks for confirmation.
 fn delete_keys(
     global: &Global,
-    space: &SpaceArgs,
+    space: &ScopeArgs,
     range: KeyRange,
     yes: bool,
 ) -> Result<(), CliError> {
@@ -306,7 +307,9 @@ pub(super) fn cas(global: &Global, args: CasArgs) -> Result<(), CliError> {
     let (expected, new) = match (args.absent, args.second) {
         (false, Some(new)) => (Some(Bytes::from(args.first)), new),
         (true, None) => (None, args.first),
-        (false, None) => return Err(cas_usage("cas requires EXPECTED and NEW, or --absent and NEW")),
+        (false, None) => {
+            return Err(cas_usage("cas requires EXPECTED and NEW, or --absent and NEW"));
+        }
         (true, Some(_)) => return Err(cas_usage("EXPECTED cannot be used with --absent")),
     };
     run(global, &args.space, Op::Cas { key: args.key.0, expected, new: value(new)?, ttl: args.ttl })
@@ -335,7 +338,7 @@ fn value(text: String) -> Result<Bytes, CliError> {
     Ok(value.into())
 }
 
-fn run(global: &Global, space: &SpaceArgs, op: Op) -> Result<(), CliError> {
+fn run(global: &Global, space: &ScopeArgs, op: Op) -> Result<(), CliError> {
     block_on(async {
         let client = space.connect(global).await?;
         let mut out = io::BufWriter::new(io::stdout().lock());
@@ -345,14 +348,14 @@ fn run(global: &Global, space: &SpaceArgs, op: Op) -> Result<(), CliError> {
                 perform(&op, &raw, global.output, &mut out).await?
             }
             KeyMode::Txn => {
-                txn_data::perform_alone(&op, &client.txn(), global.output, &mut out).await?
+                txn_data::perform_autocommit(&op, &client.txn(), global.output, &mut out).await?
             }
         };
         Ok(out.flush()?)
     })
 }
 
-impl SpaceArgs {
+impl ScopeArgs {
     /// Connects to the cluster and selects the keyspace.
     pub(super) async fn connect(&self, global: &Global) -> Result<Client, CliError> {
         let client = connect(global).await?;
@@ -364,7 +367,8 @@ impl SpaceArgs {
             Code::InvalidRequest => CliError::from(error)
                 .with_cause("Commands work only on an enabled keyspace. Names are case-sensitive.")
                 .with_remedy(
-                    "list keyspaces with GET /pd/api/v2/keyspaces on a scheduler, or create one with POST",
+                    "list keyspaces with GET /pd/api/v2/keyspaces on a scheduler, or create one \
+                     with POST",
                 ),
             _ => error.into(),
         })
@@ -423,8 +427,10 @@ pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
     match Client::with_security(&global.endpoints(), options, config::security(global)?).await {
         Ok(client) => Ok(client),
         Err(error) if error.code() == Code::SchedulerUnreachable && error.cause().is_none() => {
-            Err(CliError::from(error)
-                .with_remedy("start a local cluster with tinykv dev, or connect to another one with -e HOST:PORT"))
+            Err(CliError::from(error).with_remedy(
+                "start a local cluster with tinykv dev, or connect to another one with -e \
+                     HOST:PORT",
+            ))
         }
         Err(error) if error.code() == Code::InvalidRequest => Err(CliError::from(error)
             .with_cause("A scheduler address must be a host name or IP address followed by a port.")
@@ -539,11 +545,8 @@ fn mismatch(key: &[u8], previous: Option<&[u8]>) -> CliError {
         Some(_) => "The key's current value differs from the expected value.",
         None => "The key does not exist.",
     };
-    CliError::new(
-        Code::CasMismatch,
-        format!("compare-and-swap failed for key {}", escape(key)),
-    )
-    .with_cause(cause)
+    CliError::new(Code::CasMismatch, format!("compare-and-swap failed for key {}", escape(key)))
+        .with_cause(cause)
 }
 
 pub(super) fn write_value(
@@ -668,7 +671,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_printed_as_it_is() {
+    fn value_is_printed_verbatim() {
         let mut out = Vec::new();
         write_value(&mut out, Format::Table, b"k", b"a\n\xff", false).unwrap();
         assert_eq!(out, b"a\n\xff\n");
@@ -679,7 +682,7 @@ mod tests {
     }
 
     #[test]
-    fn scans_are_tables_lines_or_objects() {
+    fn scan_output_in_each_format() {
         insta::assert_snapshot!(text(|out| write_pairs(out, Format::Table, &pairs(), false, true)), @r#"
         KEY            VALUE
         user/1         {"name":"ada"}
@@ -709,7 +712,7 @@ mod tests {
     }
 
     #[test]
-    fn times_to_live_and_swaps() {
+    fn ttl_and_cas_output_formats() {
         assert_eq!(text(|out| write_ttl(out, Format::Table, b"k", Some(7))), "7 s\n");
         assert_eq!(text(|out| write_ttl(out, Format::Plain, b"k", None)), "never expires\n");
         assert_eq!(
@@ -727,7 +730,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_keys_and_never_values() {
+    fn errors_include_key_but_not_value() {
         insta::assert_snapshot!(not_found(b"a\x00").to_text(Style::Plain), @r"
         error[TK4001]: no such key: a\x00
           cause  Nothing was written under it, or it was deleted or has expired.
@@ -741,7 +744,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_read() {
+    fn parses_data_command_arguments() {
         let Cli::Get(args) = Cli::try_parse_from(["t", "get", "0x00ff"]).unwrap() else { panic!() };
         assert_eq!(args.key.0, &[0, 0xff][..]);
         let Cli::Put(args) =
@@ -773,7 +776,7 @@ mod tests {
     }
 
     #[test]
-    fn cas_takes_two_values_or_one_and_absent() {
+    fn cas_accepts_expected_value_or_absent_flag() {
         let parse = |args: &[&str]| Cli::try_parse_from([&["t", "cas"], args].concat());
         assert!(matches!(
             parse(&["k", "old", "new"]),

@@ -27,7 +27,7 @@ use super::{
     CliError, Exit, Format, Global, config,
     data::{block_on, connect},
     output::{self, Align, Style, table},
-    process::FILES_WARN,
+    process::OPEN_FILES_WARN,
     status::{Facts, Reports, Status, Warning},
 };
 
@@ -53,7 +53,11 @@ const DISK_WARN_BYTES: u64 = 1 << 30;
 /// Arguments for `tinykv doctor`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "On this machine, doctor checks the open-file limit, free disk space, fsync latency, memory, TLS certificates and the configuration that `tinykv start` would use. For the cluster, it checks the latency to the scheduler and clock skew, and runs the health checks of `tinykv status`.\n\nExits with code 0 if all checks pass, and 8 otherwise."
+    after_long_help = "On this machine, doctor checks the open-file limit, free disk space, fsync latency, \
+         memory, TLS certificates and the configuration that `tinykv start` would use. For the \
+         cluster, it checks the latency to the scheduler and clock skew, and runs the health \
+         checks of `tinykv status`.\n\n\
+         Exits with code 0 if all checks pass, and 8 otherwise."
 )]
 pub(super) struct DoctorArgs {
     /// Data directory to check [default: ./tinykv-data].
@@ -85,7 +89,7 @@ impl Finding {
 /// Runs `tinykv doctor`.
 pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
     let flag = |data: PathBuf| Flag::new("--data", "node.data-dir", data.display().to_string());
-    let mut findings = vec![judge_files(getrlimit(Resource::Nofile).maximum)];
+    let mut findings = vec![check_open_files(getrlimit(Resource::Nofile).maximum)];
     match config::load(global, Base::Server, Roles::ALL, args.data.map(flag).into_iter().collect())
     {
         Ok(loaded) => {
@@ -96,8 +100,8 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
                     .map(|warning| Finding::bad("settings", warning.to_string(), warning.remedy())),
             );
             findings.push(Finding::good("settings", "the configuration is valid"));
-            findings.push(judge_memory(&loaded.config, &Machine::detect()));
-            findings.extend(look_at_disk(&loaded.config.node.data_dir));
+            findings.push(check_memory(&loaded.config, &Machine::detect()));
+            findings.extend(probe_disk(&loaded.config.node.data_dir));
         }
         Err(error) => findings.push(Finding::bad(
             "settings",
@@ -105,10 +109,11 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
             "run `tinykv config check FILE` to list all problems",
         )),
     }
-    // The local certificates are checked even if the cluster is unreachable, because they may be the cause.
+    // The local certificates are checked even if the cluster is unreachable, because they may be
+    // the cause.
     let own = config::security(global).ok().and_then(|security| security.report());
     let mut tls = Reports { own, nodes: Vec::new() };
-    match block_on(look_at_cluster(global, &mut tls)) {
+    match block_on(probe_cluster(global, &mut tls)) {
         Ok(found) => findings.extend(found),
         // The cluster cannot be reached without valid settings, and the settings error is reported
         // above.
@@ -116,15 +121,18 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
         // The user pressed Ctrl-C.
         Err(error) if error.code().is_none() => return Err(error),
         Err(error) if error.code() == Some(types::Code::SchedulerUnreachable) => {
-            let remedy = "check the addresses (-e HOST:PORT), and that a majority of the scheduler members is running";
+            let remedy = "check the addresses (-e HOST:PORT), and that a majority of the scheduler members \
+                 is running";
             findings.push(Finding::bad("cluster", error.to_string(), remedy));
         }
         Err(error) => findings.push(Finding::bad("cluster", error.to_string(), error.remedy())),
     }
-    findings.extend(judge_certificates(&tls, RealClock::new().wall()));
+    findings.extend(check_certificates(&tls, RealClock::new().wall()));
     let text = match global.output {
         Format::Json => {
-            let line = |finding| serde_json::to_string(finding).expect("finding should serialize to JSON") + "\n";
+            let line = |finding| {
+                serde_json::to_string(finding).expect("finding should serialize to JSON") + "\n"
+            };
             findings.iter().map(line).collect()
         }
         Format::Table => to_text(&findings, global.color.stdout()),
@@ -155,13 +163,14 @@ fn to_text(findings: &[Finding], style: Style) -> String {
 }
 
 /// Checks the hard limit on open files. `None` means unlimited.
-fn judge_files(hard: Option<u64>) -> Finding {
+fn check_open_files(hard: Option<u64>) -> Finding {
     match hard {
-        Some(limit) if limit < FILES_WARN => Finding::bad(
+        Some(limit) if limit < OPEN_FILES_WARN => Finding::bad(
             "files",
             format!("the open-file limit is {limit}"),
             format!(
-                "raise the hard limit to {FILES_WARN} or more: LimitNOFILE in systemd, --ulimit nofile in Docker"
+                "raise the hard limit to {OPEN_FILES_WARN} or more: LimitNOFILE in systemd, \
+                 --ulimit nofile in Docker"
             ),
         ),
         Some(limit) => Finding::good("files", format!("the open-file limit is {limit}")),
@@ -169,7 +178,7 @@ fn judge_files(hard: Option<u64>) -> Finding {
     }
 }
 
-fn judge_memory(config: &Config, machine: &Machine) -> Finding {
+fn check_memory(config: &Config, machine: &Machine) -> Finding {
     let limit = config.memory.limit;
     // Round the total down to whole MiB, so that it prints as a readable size.
     match machine.memory.map(|memory| ByteSize::mib(memory.0 >> 20)) {
@@ -183,22 +192,22 @@ fn judge_memory(config: &Config, machine: &Machine) -> Finding {
     }
 }
 
-fn look_at_disk(data: &Path) -> Vec<Finding> {
+fn probe_disk(data: &Path) -> Vec<Finding> {
     let (capacity, available) = disk_space(data);
-    let mut findings = vec![judge_space(data, capacity, available)];
-    let folder = data.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("."));
-    findings.push(match sync_times(folder) {
-        Ok(times) => judge_syncs(median(times)),
+    let mut findings = vec![check_free_space(data, capacity, available)];
+    let dir = data.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+    findings.push(match measure_fsync_latencies(dir) {
+        Ok(times) => check_fsync_latency(median(times)),
         Err(error) => Finding::bad(
             "disk",
-            format!("cannot write to {}: {error}", folder.display()),
+            format!("cannot write to {}: {error}", dir.display()),
             "fix the directory's permissions, or choose another directory with --data DIR",
         ),
     });
     findings
 }
 
-fn judge_space(data: &Path, capacity: u64, available: u64) -> Finding {
+fn check_free_space(data: &Path, capacity: u64, available: u64) -> Finding {
     let found = format!(
         "{} of {} free for {}",
         output::bytes(available),
@@ -206,32 +215,37 @@ fn judge_space(data: &Path, capacity: u64, available: u64) -> Finding {
         data.display()
     );
     match 0 < capacity && (available < DISK_WARN_BYTES || available < capacity / 20) {
-        true => Finding::bad("disk", found, "free up disk space; a store rejects writes when its disk is full"),
+        true => Finding::bad(
+            "disk",
+            found,
+            "free up disk space; a store rejects writes when its disk is full",
+        ),
         false => Finding::good("disk", found),
     }
 }
 
-fn judge_syncs(median: Duration) -> Finding {
+fn check_fsync_latency(median: Duration) -> Finding {
     let found = format!("median fsync latency is {}", output::duration(median));
     match SYNC_WARN < median {
         true => Finding::bad(
             "disk",
             found,
-            "use a disk with lower fsync latency, because every write waits for an fsync; measure it with `tinykv bench disk`",
+            "use a disk with lower fsync latency, because every write waits for an fsync; measure \
+             it with `tinykv bench disk`",
         ),
         false => Finding::good("disk", found),
     }
 }
 
 /// Measures the latency of `ROUNDS` small writes to a temporary file, each followed by an fsync.
-fn sync_times(folder: &Path) -> io::Result<Vec<Duration>> {
-    let (clock, mut file) = (RealClock::new(), tempfile::tempfile_in(folder)?);
+fn measure_fsync_latencies(dir: &Path) -> io::Result<Vec<Duration>> {
+    let (clock, mut file) = (RealClock::new(), tempfile::tempfile_in(dir)?);
     let mut times = Vec::new();
     for _ in 0..ROUNDS {
-        let began = clock.monotonic();
+        let start = clock.monotonic();
         file.write_all(&[0; SYNCED_BYTES])?;
         file.sync_data()?;
-        times.push(clock.monotonic().saturating_sub(began));
+        times.push(clock.monotonic().saturating_sub(start));
     }
     Ok(times)
 }
@@ -242,26 +256,27 @@ fn median(mut times: Vec<Duration>) -> Duration {
 }
 
 /// Checks the cluster, and replaces `tls` with the certificate reports collected from it.
-async fn look_at_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding>, CliError> {
+async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding>, CliError> {
     let (client, clock) = (connect(global).await?, RealClock::new());
-    let mut facts = Facts::ask(global, &client).await?;
+    let mut facts = Facts::gather(global, &client).await?;
     // Certificate problems get their own findings. Take them out, so that they are not also listed
     // as cluster problems.
     *tls = std::mem::take(&mut facts.tls);
     let mut findings = Vec::new();
-    if facts.gives_timestamps {
+    if facts.tso_available {
         let mut round_trips = Vec::new();
         let mut scheduler_ms = 0;
         for _ in 0..ROUNDS {
-            let began = clock.monotonic();
+            let start = clock.monotonic();
             scheduler_ms = client.timestamp().await?.physical_ms();
-            round_trips.push(clock.monotonic().saturating_sub(began));
+            round_trips.push(clock.monotonic().saturating_sub(start));
         }
-        findings.push(judge_round_trip(median(round_trips)));
-        findings.push(judge_clock(clock.wall_ms(), scheduler_ms));
+        findings.push(check_round_trip(median(round_trips)));
+        findings.push(check_clock_skew(clock.wall_ms(), scheduler_ms));
     }
     let status = Status::new(&facts);
-    let remedy = "run `tinykv status` to see the state of each store; check the processes, logs and disks of the affected nodes";
+    let remedy = "run `tinykv status` to see the state of each store; check the processes, logs and disks \
+         of the affected nodes";
     findings
         .extend(status.problems().iter().map(|problem| Finding::bad("cluster", problem, remedy)));
     if status.problems().is_empty() {
@@ -272,7 +287,7 @@ async fn look_at_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Findi
 
 /// Checks certificate expiry and role enforcement. `now` is the time since the Unix epoch. Returns
 /// no findings if TLS is disabled.
-fn judge_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
+fn check_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
     let finding = |warning: Warning| {
         let remedy = warning
             .remedy
@@ -288,13 +303,14 @@ fn judge_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
     findings
 }
 
-fn judge_round_trip(median: Duration) -> Finding {
+fn check_round_trip(median: Duration) -> Finding {
     let found = format!("median round-trip time to the scheduler is {}", output::duration(median));
     match ROUND_TRIP_WARN < median {
         true => Finding::bad(
             "network",
             found,
-            "run clients closer to the scheduler, because each transaction fetches two timestamps from it",
+            "run clients closer to the scheduler, because each transaction fetches two timestamps \
+             from it",
         ),
         false => Finding::good("network", found),
     }
@@ -302,13 +318,13 @@ fn judge_round_trip(median: Duration) -> Finding {
 
 /// Checks the skew between the local clock and a timestamp from the scheduler. Timestamps track the
 /// scheduler's clock gradually, so they can also lag behind it for a while.
-fn judge_clock(here_ms: u64, scheduler_ms: u64) -> Finding {
-    let apart = here_ms.abs_diff(scheduler_ms);
+fn check_clock_skew(local_ms: u64, scheduler_ms: u64) -> Finding {
+    let skew_ms = local_ms.abs_diff(scheduler_ms);
     let found = format!(
         "the local clock and the cluster's timestamps differ by {}",
-        output::duration(Duration::from_millis(apart))
+        output::duration(Duration::from_millis(skew_ms))
     );
-    match CLOCK_WARN_MS < apart {
+    match CLOCK_WARN_MS < skew_ms {
         true => Finding::bad(
             "clock",
             found,
@@ -323,19 +339,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_verdict_has_its_bound_and_a_remedy() {
+    fn checks_fail_with_remedy_beyond_threshold() {
         let machine = |gib| Machine { memory: Some(ByteSize::gib(gib)), ..Machine::default() };
         let mut config = Config::default();
         config.memory.limit = ByteSize::gib(4);
         let (disk, gib, ms) = (Path::new("d"), 1 << 30, Duration::from_millis);
         for (good, bad) in [
-            (judge_files(Some(65_536)), judge_files(Some(1024))),
-            (judge_memory(&config, &machine(8)), judge_memory(&config, &machine(5))),
-            (judge_space(disk, 80 * gib, 10 * gib), judge_space(disk, 80 * gib, 3 * gib)),
-            (judge_space(disk, 0, 0), judge_space(disk, 4 * gib, gib / 2)),
-            (judge_syncs(ms(2)), judge_syncs(ms(20))),
-            (judge_round_trip(ms(1)), judge_round_trip(ms(40))),
-            (judge_clock(5_000, 4_900), judge_clock(5_000, 65_000)),
+            (check_open_files(Some(65_536)), check_open_files(Some(1024))),
+            (check_memory(&config, &machine(8)), check_memory(&config, &machine(5))),
+            (check_free_space(disk, 80 * gib, 10 * gib), check_free_space(disk, 80 * gib, 3 * gib)),
+            (check_free_space(disk, 0, 0), check_free_space(disk, 4 * gib, gib / 2)),
+            (check_fsync_latency(ms(2)), check_fsync_latency(ms(20))),
+            (check_round_trip(ms(1)), check_round_trip(ms(40))),
+            (check_clock_skew(5_000, 4_900), check_clock_skew(5_000, 65_000)),
         ] {
             assert!(good.good && good.remedy.is_none(), "{good:?}");
             assert!(!bad.good && bad.remedy.is_some(), "{bad:?}");
@@ -343,8 +359,8 @@ mod tests {
     }
 
     #[test]
-    fn what_to_do_stands_below_what_was_found() {
-        let findings = [judge_files(None), judge_syncs(Duration::from_millis(20))];
+    fn remedy_is_printed_below_finding() {
+        let findings = [check_open_files(None), check_fsync_latency(Duration::from_millis(20))];
         insta::assert_snapshot!(to_text(&findings, Style::Plain), @"
         ok  files  a process may have any number of files open
         !   disk   a small write is on the disk after 20.0 ms

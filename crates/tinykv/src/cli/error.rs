@@ -169,7 +169,7 @@ impl CliError {
 
     /// Overrides the remedy only if the error code is `InvalidRequest`. Callers use this to point
     /// to the command that lists valid IDs.
-    pub(super) fn listed_by(self, remedy: &str) -> CliError {
+    pub(super) fn with_remedy_if_invalid(self, remedy: &str) -> CliError {
         if self.code() == Some(Code::InvalidRequest) { self.with_remedy(remedy) } else { self }
     }
 
@@ -182,9 +182,9 @@ impl CliError {
     }
 
     /// Prefixes the message of each report with where the error occurred, as `location: message`.
-    pub fn at(mut self, place: &str) -> CliError {
+    pub fn at(mut self, location: &str) -> CliError {
         for report in &mut self.reports {
-            report.message = format!("{place}: {}", report.message);
+            report.message = format!("{location}: {}", report.message);
         }
         self
     }
@@ -302,7 +302,10 @@ impl From<io::Error> for CliError {
             return CliError::silent(Exit::Ok);
         }
         CliError::new(Code::DiskIo, format!("I/O error: {error}"))
-            .with_cause("The command could not read standard input, write standard output, or access a file named on the command line.")
+            .with_cause(
+                "The command could not read standard input, write standard output, or access a \
+                 file named on the command line.",
+            )
             .with_remedy("check the command's file arguments, pipes and redirections")
     }
 }
@@ -312,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_is_three_lines_for_people() {
+    fn text_error_has_message_cause_and_remedy() {
         let error = CliError::new(
             Code::SchedulerUnreachable,
             "no scheduler answered: 10.0.0.1:2379 refused, 10.0.0.2:2379 timed out after 3 s",
@@ -325,16 +328,16 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_one_object_for_programs() {
+    fn json_error_is_a_single_object() {
         let error = CliError::new(Code::KeyNotFound, "no such key: hello");
         insta::assert_snapshot!(error.to_json(), @r#"{"error":{"cause":"Nothing was written under it, or it was deleted or has expired.","code":"TK4001","message":"no such key: hello","retryable":false,"try":"`tinykv scan` lists keys"}}"#);
     }
 
     #[test]
-    fn several_reports_are_shown_together() {
+    fn multiple_reports_are_printed_together() {
         let error =
             CliError::new(Code::UnknownSetting, "tinykv.toml:7:1 unknown setting server.adr")
-                .with_cause("The configuration file, an environment variable or a flag names a setting that this version of tinykv does not have.")
+                .with_cause("The setting is unknown.")
                 .with_remedy("server.addr")
                 .and(CliError::new(Code::InvalidSetting, "tinykv.toml:9:8 log.level is \"loud\""));
         assert_eq!(error.exit(), Exit::Config);
@@ -352,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn colours_mark_the_label_and_nothing_else() {
+    fn colour_applies_only_to_labels() {
         let error = CliError::new(Code::CasMismatch, "x");
         let plain = error.to_text(Style::Plain);
         let coloured = error.to_text(Style::Coloured);
@@ -368,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_pipe_is_no_error() {
+    fn broken_pipe_exits_successfully() {
         let error = CliError::from(io::Error::from(io::ErrorKind::BrokenPipe));
         assert_eq!((error.exit(), error.to_text(Style::Plain)), (Exit::Ok, String::new()));
     }

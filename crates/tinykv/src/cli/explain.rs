@@ -48,10 +48,13 @@ pub(super) fn explain(global: &Global, args: ExplainArgs) -> Result<(), CliError
         Some(text) => {
             let code = Code::parse(&text).ok_or_else(|| {
                 CliError::usage(format!("unknown error code \"{text}\""))
-                    .with_cause("An error code is TK followed by four digits, and must be in this version's catalogue.")
+                    .with_cause(
+                        "An error code is TK followed by four digits, and must be in this \
+                         version's catalogue.",
+                    )
                     .with_remedy("run `tinykv explain` to list all error codes")
             })?;
-            one(code.entry(), global.output, global.color.stdout())
+            format_entry(code.entry(), global.output, global.color.stdout())
         }
     };
     io::stdout().lock().write_all(text.as_bytes())?;
@@ -69,7 +72,7 @@ fn as_json(entry: &Entry) -> serde_json::Value {
     })
 }
 
-fn one(entry: &Entry, format: Format, style: Style) -> String {
+fn format_entry(entry: &Entry, format: Format, style: Style) -> String {
     match format {
         Format::Json => format!("{}\n", as_json(entry)),
         Format::Plain => line(entry),
@@ -82,7 +85,11 @@ fn one(entry: &Entry, format: Format, style: Style) -> String {
             row("try", entry.remedy);
             row(
                 "retry",
-                if entry.retryable { "a later retry may succeed" } else { "a retry will fail in the same way" },
+                if entry.retryable {
+                    "a later retry may succeed"
+                } else {
+                    "a retry will fail in the same way"
+                },
             );
             if !entry.alias.is_empty() {
                 row("alias", entry.alias);
@@ -156,7 +163,7 @@ fn features() -> Vec<&'static str> {
         ("jemalloc", cfg!(feature = "jemalloc")),
     ]
     .into_iter()
-    .filter_map(|(name, is_in)| is_in.then_some(name))
+    .filter_map(|(name, enabled)| enabled.then_some(name))
     .collect()
 }
 
@@ -165,9 +172,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_code_is_explained_in_every_format() {
+    fn explains_code_in_every_format() {
         let entry = Code::NotLeader.entry();
-        insta::assert_snapshot!(one(entry, Format::Table, Style::Plain), @"
+        insta::assert_snapshot!(format_entry(entry, Format::Table, Style::Plain), @"
         TK5001: another peer leads the region
           cause  Leadership moved since the client learnt its route.
           try    clients follow the hint by themselves
@@ -175,13 +182,13 @@ mod tests {
           alias  KV:Raftstore:NotLeader
         ");
         let json: serde_json::Value =
-            serde_json::from_str(&one(entry, Format::Json, Style::Plain)).unwrap();
+            serde_json::from_str(&format_entry(entry, Format::Json, Style::Plain)).unwrap();
         assert_eq!((&json["code"], &json["retryable"]), (&"TK5001".into(), &true.into()));
-        assert_eq!(one(entry, Format::Plain, Style::Plain).split('\t').count(), 4);
+        assert_eq!(format_entry(entry, Format::Plain, Style::Plain).split('\t').count(), 4);
     }
 
     #[test]
-    fn the_list_has_every_code() {
+    fn list_contains_every_code() {
         for format in [Format::Table, Format::Json, Format::Plain] {
             let text = list(format);
             assert!(CATALOGUE.iter().all(|entry| text.contains(entry.code)), "{format:?}");
@@ -194,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn remedies_name_only_commands_flags_and_settings_that_exist() {
+    fn remedies_reference_existing_commands_flags_and_settings() {
         fn flags(command: &clap::Command) -> Vec<String> {
             let own =
                 command.get_arguments().filter_map(|arg| Some(format!("--{}", arg.get_long()?)));
@@ -230,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn completions_know_the_subcommands() {
+    fn completions_include_subcommands_and_flags() {
         let mut script = Vec::new();
         clap_complete::generate(
             clap_complete::Shell::Bash,
@@ -243,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn every_subcommand_and_program_has_a_manual_page() {
+    fn man_pages_cover_subcommands_and_binaries() {
         let dir = tempfile::tempdir().unwrap();
         man::<super::super::Cli>(&ManArgs { dir: dir.path().join("man1") }).unwrap();
         let page = |name: &str| fs::read_to_string(dir.path().join("man1").join(name)).unwrap();

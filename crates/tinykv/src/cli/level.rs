@@ -15,9 +15,11 @@ use super::{
 
 /// Arguments for `tinykv level`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv level            show the cluster's level and the highest level that each store supports\n  \
-    tinykv level raise      finalize an upgrade, once all stores and scheduler members run the new version")]
+#[command(
+    after_long_help = "Examples:\n  tinykv level            show the cluster's level and the highest level that \
+     each store supports\n  tinykv level raise      finalize an upgrade, once all stores and \
+     scheduler members run the new version"
+)]
 pub(super) struct LevelArgs {
     #[command(subcommand)]
     action: Option<Action>,
@@ -69,8 +71,11 @@ fn show(levels: &FeatureLevels, format: Format) -> String {
             let rows = stores.iter().map(|store| {
                 vec![store.id.to_string(), store.address.clone(), store.knows.to_string()]
             });
-            let columns =
-                [("STORE", Align::Left), ("ADDRESS", Align::Left), ("SUPPORTED LEVEL", Align::Left)];
+            let columns = [
+                ("STORE", Align::Left),
+                ("ADDRESS", Align::Left),
+                ("SUPPORTED LEVEL", Align::Left),
+            ];
             format!("feature level {cluster} · {next}\n{}", table(&columns, rows))
         }
     }
@@ -83,18 +88,18 @@ mod tests {
 
     use super::*;
 
-    fn levels(cluster: u32, knows: [u32; 2]) -> FeatureLevels {
-        let store = |(id, knows): (u64, u32)| StoreLevel {
+    fn levels(cluster: u32, supported: [u32; 2]) -> FeatureLevels {
+        let store = |(id, supported): (u64, u32)| StoreLevel {
             id: StoreId(id),
             address: format!("10.0.0.{id}:20160"),
-            knows: FeatureLevel(knows),
+            knows: FeatureLevel(supported),
         };
-        let stores = (1..).zip(knows).map(store).collect();
+        let stores = (1..).zip(supported).map(store).collect();
         FeatureLevels { cluster: FeatureLevel(cluster), newest: FeatureLevel(2), stores }
     }
 
     #[test]
-    fn an_upgrade_shows_what_is_missing() {
+    fn shows_next_upgrade_step() {
         insta::assert_snapshot!(show(&levels(1, [2, 1]), Format::Table), @r"
         feature level 1 · some stores are older than the scheduler
         STORE  ADDRESS         KNOWS
@@ -102,8 +107,8 @@ mod tests {
         2      10.0.0.2:20160  1
         ");
         let first = |levels| show(&levels, Format::Table).lines().next().map(str::to_owned);
-        let ends = "feature level 1 · run `tinykv level raise` to finalize the upgrade";
-        assert_eq!(first(levels(1, [2, 2])).as_deref(), Some(ends));
+        let finalize = "feature level 1 · run `tinykv level raise` to finalize the upgrade";
+        assert_eq!(first(levels(1, [2, 2])).as_deref(), Some(finalize));
         assert_eq!(first(levels(2, [2, 2])).as_deref(), Some("feature level 2 · up to date"));
         assert_eq!(show(&levels(2, [2, 2]), Format::Plain), "2\n");
         let json: serde_json::Value =

@@ -38,7 +38,10 @@ use types::typed::address;
 
 pub use error::{CliError, Exit};
 pub use output::Format;
-pub use process::when_memory_is_short;
+pub use process::set_memory_pressure_hook;
+/// The former name of [`set_memory_pressure_hook`].
+#[deprecated(note = "renamed to `set_memory_pressure_hook`")]
+pub use process::set_memory_pressure_hook as when_memory_is_short;
 
 /// A TiKV-compatible transactional key-value store.
 #[derive(Debug, Parser)]
@@ -102,17 +105,19 @@ impl Global {
     pub fn endpoints(&self) -> Vec<String> {
         // Strip the `http://` scheme. Pass `https://` URLs and invalid addresses through unchanged,
         // because the client validates them and reports any error.
-        let tidy = |texts: &[String]| -> Vec<String> {
-            let each = texts.iter().flat_map(|text| address::several(text));
+        let normalise = |texts: &[String]| -> Vec<String> {
+            let each = texts.iter().flat_map(|text| address::split_list(text));
             each.map(|text| address::host_port(text).unwrap_or(text).to_owned()).collect()
         };
-        let named = tidy(&self.named_endpoints);
+        let named = normalise(&self.named_endpoints);
         if !named.is_empty() {
             return named;
         }
         // If the settings are invalid, return no endpoints. The error is reported when the TLS
         // settings are loaded.
-        config::client_settings(self).map(|settings| tidy(&settings.endpoints)).unwrap_or_default()
+        config::client_settings(self)
+            .map(|settings| normalise(&settings.endpoints))
+            .unwrap_or_default()
     }
 }
 
@@ -181,7 +186,7 @@ enum Command {
 /// Runs the `tinykv` command line. If the process was invoked under the name of a course binary,
 /// runs that binary instead.
 pub fn main() -> ExitCode {
-    if let Some(program) = course::of_this_name() {
+    if let Some(program) = course::entry_point_for_argv0() {
         return program();
     }
     let cli = Cli::parse();
@@ -236,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_understood_as_people_have_them() {
+    fn endpoints_accept_common_notations() {
         let endpoints = |args: &[&str]| {
             let args = [&["tinykv", "status"], args].concat();
             Cli::try_parse_from(args).unwrap().global.endpoints()
@@ -254,6 +259,10 @@ mod tests {
         ] {
             assert_eq!(endpoints(args), ["a:1", "b:2"], "{args:?}");
         }
-        assert_eq!(endpoints(&["-e", ""]), ["127.0.0.1:2379"], "an empty value should select the default endpoint");
+        assert_eq!(
+            endpoints(&["-e", ""]),
+            ["127.0.0.1:2379"],
+            "an empty value should select the default endpoint"
+        );
     }
 }

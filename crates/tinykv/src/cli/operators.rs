@@ -10,17 +10,19 @@ use types::{ApiMode, KeyMode};
 
 use super::{
     CliError, Format, Global,
-    data::{Key, SpaceArgs, block_on, parse_key},
+    data::{Key, ScopeArgs, block_on, parse_key},
     pd::{self, Method},
 };
 
 /// Arguments for `tinykv operators`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "An operator is a scheduling task for one region, such as a leader transfer, a replica move or a split.\n\n\
-    Examples:\n  \
-    tinykv operators                          list the running operators\n  \
-    tinykv operators transfer-leader 42 3     make store 3 the leader of region 42\n  \
-    tinykv operators split 42 user/5000       split region 42 at the key user/5000")]
+#[command(
+    after_long_help = "An operator is a scheduling task for one region, such as a leader transfer, a replica \
+         move or a split.\n\n\
+         Examples:\n  tinykv operators                          list the running operators\n  \
+         tinykv operators transfer-leader 42 3     make store 3 the leader of region 42\n  tinykv \
+         operators split 42 user/5000       split region 42 at the key user/5000"
+)]
 pub(super) struct OperatorsArgs {
     #[command(subcommand)]
     action: Option<Action>,
@@ -76,27 +78,31 @@ enum Action {
         #[arg(value_parser = parse_key)]
         keys: Vec<Key>,
         #[command(flatten)]
-        space: SpaceArgs,
+        space: ScopeArgs,
     },
 }
 
 /// Runs `tinykv operators`.
 pub(super) fn run(global: &Global, args: OperatorsArgs) -> Result<(), CliError> {
-    let answer = block_on(async {
+    let response = block_on(async {
         let (method, path) = match args.action {
             None => (Method::Get, "operators".to_owned()),
             Some(Action::Show { region }) => (Method::Get, format!("operators/{region}")),
             Some(Action::Cancel { region }) => (Method::Delete, format!("operators/{region}")),
-            Some(action) => (Method::Post(wanted(global, action).await?), "operators".to_owned()),
+            Some(action) => {
+                (Method::Post(request_body(global, action).await?), "operators".to_owned())
+            }
         };
-        let remedy =
-            "run `tinykv regions` to list regions and their stores, or `tinykv operators` to list running operators";
-        pd::ask(global, method, &path).await.map_err(|error| error.listed_by(remedy))
+        let remedy = "run `tinykv regions` to list regions and their stores, or `tinykv operators` to list \
+             running operators";
+        pd::request(global, method, &path)
+            .await
+            .map_err(|error| error.with_remedy_if_invalid(remedy))
     })?;
-    let text = match (global.output, &answer) {
-        (Format::Json, _) => format!("{answer}\n"),
+    let text = match (global.output, &response) {
+        (Format::Json, _) => format!("{response}\n"),
         (_, Value::Array(lines)) => lines.iter().map(line).collect(),
-        (_, answer) => line(answer),
+        (_, response) => line(response),
     };
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
@@ -106,7 +112,7 @@ fn line(value: &Value) -> String {
 }
 
 /// Builds the JSON body for PD's `POST /operators`.
-async fn wanted(global: &Global, action: Action) -> Result<Value, CliError> {
+async fn request_body(global: &Global, action: Action) -> Result<Value, CliError> {
     Ok(match action {
         Action::TransferLeader { region, to } => {
             json!({ "name": "transfer-leader", "region_id": region, "to_store_id": to })
@@ -128,16 +134,18 @@ async fn wanted(global: &Global, action: Action) -> Result<Value, CliError> {
             let state = client.cluster_state().await?;
             let is_known = space.raw || space.txn || state.key_mode.is_some();
             if state.api_mode == ApiMode::V1 && !is_known {
-                let message = "cannot encode the split keys: the cluster has no key mode yet, because nothing has been written";
-                return Err(CliError::usage(message)
-                    .with_remedy("pass --raw or --txn; the split permanently fixes the cluster to that key mode"));
+                let message = "cannot encode the split keys: the cluster has no key mode yet, because \
+                     nothing has been written";
+                return Err(CliError::usage(message).with_remedy(
+                    "pass --raw or --txn; the split permanently fixes the cluster to that key mode",
+                ));
             }
             let layout = match space.mode(&client).await? {
                 KeyMode::Raw => client.layout(),
                 KeyMode::Txn => client.txn_layout(),
             };
-            let stored = |Key(key): Key| hex(&layout.region_key(&layout.request_key(key)));
-            let keys: Vec<String> = keys.into_iter().map(stored).collect();
+            let encode_key = |Key(key): Key| hex(&layout.region_key(&layout.request_key(key)));
+            let keys: Vec<String> = keys.into_iter().map(encode_key).collect();
             json!({ "name": "split-region", "region_id": region, "policy": "usekey", "keys": keys })
         }
         Action::Show { .. } | Action::Cancel { .. } => Value::Null,

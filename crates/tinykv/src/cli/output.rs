@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn printed_keys_can_be_typed_again() {
+    fn escaped_keys_round_trip() {
         let keys: [&[u8]; 12] = [
             b"",
             b"user/1",
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_read_and_shown() {
+    fn parses_and_formats_durations() {
         assert_eq!(parse_duration("1.5"), Ok(Duration::from_millis(1500)));
         assert!(parse_duration("0s").is_err(), "a zero duration should be rejected");
         let shown: Vec<String> =
@@ -299,14 +299,14 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_shown_in_powers_of_1024() {
+    fn formats_sizes_in_binary_units() {
         let shown: Vec<String> =
             [0, 1023, 1024, 1_288_490_189, 80 << 30, u64::MAX].map(bytes).into();
         assert_eq!(shown, ["0 B", "1023 B", "1.0 KiB", "1.2 GiB", "80.0 GiB", "16384 PiB"]);
     }
 
     #[test]
-    fn json_says_which_form_a_field_has() {
+    fn json_uses_hex_field_for_binary_data() {
         let mut object = serde_json::Map::new();
         json_bytes(&mut object, "key", b"a\"\n");
         json_bytes(&mut object, "value", b"\x00\xff");
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_align_and_leave_no_blanks_behind() {
+    fn tables_align_without_trailing_spaces() {
         let rows =
             vec![vec!["1".to_owned(), "up".to_owned()], vec!["12".to_owned(), "日本".to_owned()]];
         let columns = [("STORE", Align::Right), ("STATE", Align::Left)];
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn colours_only_where_wanted() {
+    fn colour_follows_option_and_terminal() {
         assert_eq!(Color::Never.style(true), Style::Plain);
         assert_eq!(Color::Always.style(false), Style::Coloured);
         assert_eq!(Color::Auto.style(false), Style::Plain);

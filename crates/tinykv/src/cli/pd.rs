@@ -22,22 +22,27 @@ pub(super) enum Method {
 /// # Errors
 /// Returns `SchedulerUnreachable` if no endpoint responds. If the scheduler rejects the request,
 /// returns its message and error code.
-pub(super) async fn ask(global: &Global, method: Method, path: &str) -> Result<Value, CliError> {
-    let (word, body) = match &method {
+pub(super) async fn request(
+    global: &Global,
+    method: Method,
+    path: &str,
+) -> Result<Value, CliError> {
+    let (verb, body) = match &method {
         Method::Get => ("GET", String::new()),
         Method::Post(body) => ("POST", body.to_string()),
         Method::Delete => ("DELETE", String::new()),
     };
-    let what = format!("{word} /pd/api/v1/{path}");
+    let request_line = format!("{verb} /pd/api/v1/{path}");
     let security = config::security(global)?;
     let mut failures = Vec::new();
     for address in global.endpoints() {
         let address = host_port_for(&address, &security)?;
-        let reason = match http::ask(&security, address, &what, &body, global.timeout).await {
-            Ok(answer) if answer.status != 0 => return understand(&answer),
-            Ok(_) => "did not send a valid HTTP response".to_owned(),
-            Err(error) => reason(&error),
-        };
+        let reason =
+            match http::send(&security, address, &request_line, &body, global.timeout).await {
+                Ok(response) if response.status != 0 => return parse_response(&response),
+                Ok(_) => "did not send a valid HTTP response".to_owned(),
+                Err(error) => reason(&error),
+            };
         failures.push(EndpointFailure { endpoint: address.to_owned(), reason });
     }
     Err(client::Error::SchedulerUnreachable { failures }.into())
@@ -51,10 +56,10 @@ fn reason(error: &io::Error) -> String {
     }
 }
 
-fn understand(answer: &http::Answer) -> Result<Value, CliError> {
-    let value = serde_json::from_str(&answer.body)
-        .unwrap_or_else(|_| Value::String(answer.body.trim().to_owned()));
-    if answer.is_success() {
+fn parse_response(response: &http::Response) -> Result<Value, CliError> {
+    let value = serde_json::from_str(&response.body)
+        .unwrap_or_else(|_| Value::String(response.body.trim().to_owned()));
+    if response.is_success() {
         return Ok(value);
     }
     // An error response has the form `message [TK1234]`.
@@ -72,13 +77,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_keep_their_code() {
-        let answer = |status, body: &str| http::Answer { status, body: body.to_owned() };
-        assert_eq!(understand(&answer(200, "[1]")), Ok(serde_json::json!([1])));
-        let refused = understand(&answer(409, "\"store 3 cannot be removed [TK3009]\"")).unwrap_err();
-        assert_eq!((refused.code(), refused.exit()), (Some(Code::StoreNeeded), Exit::Refused));
-        assert_eq!(refused.to_string(), "store 3 cannot be removed [TK3009]");
-        let unknown = understand(&answer(404, "nothing [here]")).unwrap_err();
+    fn error_responses_keep_their_code() {
+        let response = |status, body: &str| http::Response { status, body: body.to_owned() };
+        assert_eq!(parse_response(&response(200, "[1]")), Ok(serde_json::json!([1])));
+        let rejected =
+            parse_response(&response(409, "\"store 3 cannot be removed [TK3009]\"")).unwrap_err();
+        assert_eq!((rejected.code(), rejected.exit()), (Some(Code::StoreNeeded), Exit::Refused));
+        assert_eq!(rejected.to_string(), "store 3 cannot be removed [TK3009]");
+        let unknown = parse_response(&response(404, "nothing [here]")).unwrap_err();
         assert_eq!((unknown.code(), unknown.exit()), (Some(Code::InvalidRequest), Exit::Refused));
     }
 }

@@ -36,14 +36,14 @@ pub(super) fn owner(addr: SocketAddr) -> Option<Owner> {
     }
     fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
         let pid: u32 = process.file_name().to_str()?.parse().ok()?;
-        let has_it = fs::read_dir(process.path().join("fd")).ok()?.flatten().any(|file| {
+        let owns_socket = fs::read_dir(process.path().join("fd")).ok()?.flatten().any(|file| {
             fs::read_link(file.path())
                 .is_ok_and(|to| to.to_str().is_some_and(|to| links.iter().any(|link| link == to)))
         });
         let name = || {
             fs::read_to_string(process.path().join("comm")).ok().map(|name| name.trim().to_owned())
         };
-        has_it.then(|| Owner { pid, name: name().unwrap_or_else(|| "unknown".to_owned()) })
+        owns_socket.then(|| Owner { pid, name: name().unwrap_or_else(|| "unknown".to_owned()) })
     })
 }
 
@@ -90,15 +90,17 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
 mod tests {
     use super::*;
 
-    const HEADER: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n";
+    const HEADER: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  \
+         timeout inode\n";
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn listening_sockets_are_found_by_address() {
+    fn finds_listening_sockets_by_address() {
         let table = format!(
-            "{HEADER}   0: 0100007F:094B 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000        0 111 1\n   \
-             1: 0100007F:094B 0100007F:8000 01 00000000:00000000 00:00000000 00000000  1000        0 222 1\n   \
-             2: 00000000:4EC0 00000000:0000 0A 00000000:00000000 00:00000000 00000000  1000        0 333 1\n"
+            "{HEADER}   0: 0100007F:094B 00000000:0000 0A 00000000:00000000 00:00000000 00000000  \
+             1000        0 111 1\n   1: 0100007F:094B 0100007F:8000 01 00000000:00000000 \
+             00:00000000 00000000  1000        0 222 1\n   2: 00000000:4EC0 00000000:0000 0A \
+             00000000:00000000 00:00000000 00000000  1000        0 333 1\n"
         );
         let inodes = |addr: &str| listening_inodes(&table, addr.parse().unwrap());
         assert_eq!(inodes("127.0.0.1:2379"), ["111"]);
@@ -110,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn the_owner_of_our_own_port_is_us() {
+    fn finds_own_process_as_port_owner() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let found = owner(listener.local_addr().unwrap()).unwrap();
         assert_eq!(found.pid, std::process::id());

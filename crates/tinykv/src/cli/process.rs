@@ -33,13 +33,13 @@ use types::{Code, limits::DRAIN_TIMEOUT};
 
 use super::{CliError, Exit, config::warning_text, output, port_owner};
 
-pub use memory::when_memory_is_short;
+pub use memory::set_memory_pressure_hook;
 
 /// An open-file limit below this causes a warning, because a large data set may exhaust it.
-pub(super) const FILES_WARN: u64 = 4096;
+pub(super) const OPEN_FILES_WARN: u64 = 4096;
 
 /// The minimum open-file limit that a store needs to start.
-const FILES_MIN: u64 = 256;
+const OPEN_FILES_MIN: u64 = 256;
 
 /// The parameters for running a server process.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ pub(super) struct Launch {
     /// Whether to also print the listen addresses to stdout.
     pub(super) print_ready: bool,
     /// Whether the process runs interactively, and so should print human-readable messages.
-    pub(super) watched: bool,
+    pub(super) interactive: bool,
     /// Whether output may use colours.
     pub(super) color: bool,
     /// The flag names to suggest in remedies.
@@ -88,7 +88,7 @@ pub(super) enum Stopped {
 /// [`Exit::Interrupted`] if a second signal cuts the graceful shutdown short.
 pub(super) fn run(launch: &Launch) -> Result<Stopped, CliError> {
     let clock = RealClock::new();
-    let began = clock.monotonic();
+    let start_time = clock.monotonic();
     let log = logging::install(&launch.loaded.config.log, launch.color).map_err(|error| {
         CliError::new(Code::InvalidSetting, error.to_string())
             .with_remedy("set log.file to a writable path")
@@ -108,17 +108,17 @@ pub(super) fn run(launch: &Launch) -> Result<Stopped, CliError> {
         remove_stale(path)?;
     }
 
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let runtime = crate::runtime(config.server.threads(processors))
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let runtime = crate::runtime(config.server.threads(cpus))
         .map_err(|error| CliError::new(error.code(), error.to_string()))?;
-    let reopen = log.reopen().filter(|_| !launch.watched);
-    let elapsed = || clock.monotonic().saturating_sub(began);
+    let reopen = log.reopen().filter(|_| !launch.interactive);
+    let elapsed = || clock.monotonic().saturating_sub(start_time);
     let result = runtime.block_on(serve(launch, reopen, &elapsed));
     // Do not wait for the remaining tasks. They are either idle or being abandoned on purpose.
     runtime.shutdown_background();
     if let Err(error) = &result
         && let Some(code) = error.code()
-        && !launch.is_log_watched()
+        && !launch.logs_to_console()
     {
         tracing::error!(%code, "{error}");
     }
@@ -143,7 +143,7 @@ async fn serve(
     let memory = memory::watch(launch.loaded.config.memory.limit);
     tokio::select! {
         stopped = signals.next() => {
-            launch.say("shutting down: draining in-flight requests (press Ctrl-C to exit immediately)\n");
+            launch.print_message("shutting down: draining in-flight requests (press Ctrl-C to exit immediately)\n");
             tracing::info!("shutting down, draining in-flight requests");
             let mut shutdown = Box::pin(server.shutdown(DRAIN_TIMEOUT));
             tokio::select! {
@@ -187,8 +187,9 @@ fn explain_start(launch: &Launch, error: &StartError) -> CliError {
         (launch.roles.store, &config.server.status_addr, launch.flags.status_addr),
     ];
     let message = error.to_string();
-    let Some((_, addr, flag)) =
-        listeners.into_iter().find(|(is_ours, addr, _)| *is_ours && names(&message, addr))
+    let Some((_, addr, flag)) = listeners
+        .into_iter()
+        .find(|(is_ours, addr, _)| *is_ours && mentions_address(&message, addr))
     else {
         return plain;
     };
@@ -198,13 +199,17 @@ fn explain_start(launch: &Launch, error: &StartError) -> CliError {
         |owner| format!("in use by {owner}"),
     );
     let free = format!("{}:0", addr.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host));
-    CliError::new(Code::AddressInUse, format!("cannot listen on {addr}: {by}"))
-        .with_remedy(format!("choose another address with {flag} {free}, or run tinykv status to check whether your cluster is already running"))
+    CliError::new(Code::AddressInUse, format!("cannot listen on {addr}: {by}")).with_remedy(
+        format!(
+            "choose another address with {flag} {free}, or run tinykv status to check whether \
+             your cluster is already running"
+        ),
+    )
 }
 
 /// Returns whether `message` contains exactly this address. For example, `127.0.0.1:2379` does not
 /// match `127.0.0.1:23790`.
-fn names(message: &str, addr: &str) -> bool {
+fn mentions_address(message: &str, addr: &str) -> bool {
     !addr.is_empty()
         && message.match_indices(addr).any(|(at, _)| {
             let after = message[at + addr.len()..].chars().next();
@@ -224,18 +229,18 @@ fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliE
     if launch.print_ready {
         std::io::Write::write_all(&mut std::io::stdout().lock(), json.as_bytes())?;
     }
-    if launch.talks() {
+    if launch.prints_messages() {
         let banner = Banner {
             version: env!("CARGO_PKG_VERSION"),
             cluster_id: ready.cluster_id.0,
-            data: (!config.keeps_nothing()).then_some(config.node.data_dir.as_path()),
+            data: (!config.is_in_memory()).then_some(config.node.data_dir.as_path()),
             addresses: &addresses,
             scheme: if config.security.ca_path.as_os_str().is_empty() { "http" } else { "https" },
             memory_limit: config.memory.limit.bytes(),
             memory_used: server::resident_bytes(),
             elapsed,
         };
-        launch.say(&banner.to_string());
+        launch.print_message(&banner.to_string());
     }
     let Addresses { stores, status, .. } = &addresses;
     let scheduler = addresses.scheduler.as_deref().unwrap_or_default();
@@ -246,28 +251,28 @@ fn announce(launch: &Launch, ready: Ready, elapsed: Duration) -> Result<(), CliE
 
 impl Launch {
     /// Returns whether human-readable messages are printed to stderr.
-    fn talks(&self) -> bool {
+    fn prints_messages(&self) -> bool {
         let log = &self.loaded.config.log;
-        self.watched && (log.format == LogFormat::Text || !log.file.as_os_str().is_empty())
+        self.interactive && (log.format == LogFormat::Text || !log.file.as_os_str().is_empty())
     }
 
     /// Returns whether log records share stderr with the human-readable messages. If so, events are
     /// not also logged, to avoid duplicates.
-    fn is_log_watched(&self) -> bool {
-        self.talks() && self.loaded.config.log.file.as_os_str().is_empty()
+    fn logs_to_console(&self) -> bool {
+        self.prints_messages() && self.loaded.config.log.file.as_os_str().is_empty()
     }
 
     /// Prints a human-readable message to stderr, if such messages are enabled.
-    fn say(&self, text: &str) {
-        if self.talks() {
+    fn print_message(&self, text: &str) {
+        if self.prints_messages() {
             // If stderr is closed, there is nowhere to report the failure.
             let _ = std::io::Write::write_all(&mut std::io::stderr().lock(), text.as_bytes());
         }
     }
 
     fn warn(&self, warning: &Problem) {
-        self.say(&warning_text(warning));
-        if !self.is_log_watched() {
+        self.print_message(&warning_text(warning));
+        if !self.logs_to_console() {
             tracing::warn!(code = %warning.code, remedy = warning.remedy(), "{warning}");
         }
     }
@@ -280,7 +285,7 @@ fn log_settings(loaded: &Loaded) {
         .filter(|(.., origin)| *origin != Origin::Default)
         .map(|(name, value, _)| format!("{name}={value}"))
         .collect();
-    let data = if loaded.config.keeps_nothing() {
+    let data = if loaded.config.is_in_memory() {
         "memory".into()
     } else {
         loaded.config.node.data_dir.display().to_string()
@@ -365,19 +370,19 @@ fn raise_file_limit() -> Result<Option<Problem>, CliError> {
     let _ =
         setrlimit(Resource::Nofile, Rlimit { current: before.maximum, maximum: before.maximum });
     let after = getrlimit(Resource::Nofile).current;
-    judge_file_limit(before.current, after)
+    check_file_limit(before.current, after)
 }
 
 /// Checks the open-file limit `after` the attempt to raise it. `None` means unlimited.
-fn judge_file_limit(before: Option<u64>, after: Option<u64>) -> Result<Option<Problem>, CliError> {
-    let Some(limit) = after.filter(|limit| *limit < FILES_WARN) else { return Ok(None) };
+fn check_file_limit(before: Option<u64>, after: Option<u64>) -> Result<Option<Problem>, CliError> {
+    let Some(limit) = after.filter(|limit| *limit < OPEN_FILES_WARN) else { return Ok(None) };
     let raised = match before {
         Some(before) if before < limit => format!("was raised from {before} to {limit}"),
         _ => format!("is {limit}"),
     };
     let message = format!("the open-file limit {raised} (the hard limit)");
-    if limit < FILES_MIN {
-        let message = format!("{message}, but a store needs at least {FILES_MIN}");
+    if limit < OPEN_FILES_MIN {
+        let message = format!("{message}, but a store needs at least {OPEN_FILES_MIN}");
         return Err(CliError::new(Code::LowFileLimit, message));
     }
     Ok(Some(Problem { code: Code::LowFileLimit, origin: None, message, remedy: None }))
@@ -439,7 +444,9 @@ struct Banner<'a> {
 impl std::fmt::Display for Banner<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let data = match self.data {
-            Some(path) => format!("data in {} (use --memory for a throwaway cluster)", path.display()),
+            Some(path) => {
+                format!("data in {} (use --memory for a throwaway cluster)", path.display())
+            }
             None => "data in memory, lost on exit".to_owned(),
         };
         writeln!(f, "tinykv {} · dev cluster {} · {data}\n", self.version, self.cluster_id)?;
@@ -462,7 +469,8 @@ impl std::fmt::Display for Banner<'_> {
         };
         writeln!(
             f,
-            "ready in {:.2} s — try:  tinykv put hello world{endpoint} && tinykv get hello{endpoint}",
+            "ready in {:.2} s — try:  tinykv put hello world{endpoint} && tinykv get \
+             hello{endpoint}",
             self.elapsed.as_secs_f64()
         )?;
         writeln!(f, "Press Ctrl-C to shut down gracefully, or twice to exit immediately.")

@@ -13,19 +13,21 @@ use types::{KeyMode, StoreId};
 
 use super::{
     CliError, Format, Global,
-    data::{Key, SpaceArgs, block_on, parse_key},
+    data::{Key, ScopeArgs, block_on, parse_key},
     output::{self, Align, escape, table},
     pd::{self, Method},
-    status::{Facts, is_served},
+    status::{Facts, is_available},
 };
 
 /// Arguments for `tinykv regions`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv regions                        list all regions in key order\n  \
-    tinykv regions user/5000              show the region that contains this key\n  \
-    tinykv regions --check down-peer      list regions with an unresponsive replica\n\n\
-    The STATE column is \"serves\" if the region is available for reads and writes, and \"stands still\" if it is unavailable.")]
+#[command(
+    after_long_help = "Examples:\n  tinykv regions                        list all regions in key order\n  tinykv \
+     regions user/5000              show the region that contains this key\n  tinykv regions \
+     --check down-peer      list regions with an unresponsive replica\n\n\
+     The STATE column is \"serves\" if the region is available for reads and writes, and \"stands \
+     still\" if it is unavailable."
+)]
 pub(super) struct RegionsArgs {
     /// Show only the region that contains this key.
     #[arg(value_parser = parse_key)]
@@ -38,7 +40,7 @@ pub(super) struct RegionsArgs {
     #[arg(long, value_name = "CONDITION")]
     check: Option<String>,
     #[command(flatten)]
-    space: SpaceArgs,
+    space: ScopeArgs,
 }
 
 /// Runs `tinykv regions`.
@@ -49,21 +51,22 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
             KeyMode::Raw => client.layout(),
             KeyMode::Txn => client.txn_layout(),
         };
-        let in_trouble = match &args.check {
+        let matching_ids = match &args.check {
             None => None,
-            Some(what) => {
-                let found = pd::ask(global, Method::Get, &format!("regions/check/{what}")).await?;
+            Some(condition) => {
+                let found =
+                    pd::request(global, Method::Get, &format!("regions/check/{condition}")).await?;
                 let regions = found["regions"].as_array().into_iter().flatten();
                 Some(regions.filter_map(|region| region["id"].as_u64()).collect::<BTreeSet<u64>>())
             }
         };
         let key = args.key.map(|Key(key)| layout.region_key(&layout.request_key(key)));
-        let mut facts = Facts::ask(global, &client).await?;
+        let mut facts = Facts::gather(global, &client).await?;
         facts.regions.retain(|info| {
             let region = &info.region;
             key.as_ref().is_none_or(|key| region.range.contains(key))
                 && args.store.is_none_or(|store| region.peer_on(StoreId(store)).is_some())
-                && in_trouble.as_ref().is_none_or(|ids| ids.contains(&region.id.0))
+                && matching_ids.as_ref().is_none_or(|ids| ids.contains(&region.id.0))
         });
         Ok(show(&facts, layout, global.output))
     })?;
@@ -71,7 +74,7 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
 }
 
 fn show(facts: &Facts, layout: KeyLayout, format: Format) -> String {
-    let present = facts.present();
+    let present = facts.available_stores();
     let stores = |info: &RegionInfo| {
         let ids: Vec<String> =
             info.region.peers.iter().map(|peer| peer.store_id.to_string()).collect();
@@ -84,7 +87,7 @@ fn show(facts: &Facts, layout: KeyLayout, format: Format) -> String {
             bound(&info.region.range.end, layout, "∞"),
             info.leader.map_or_else(|| "none".to_owned(), |store| store.to_string()),
             stores(info),
-            if is_served(info, &present) { "serves" } else { "stands still" }.to_owned(),
+            if is_available(info, &present) { "serves" } else { "stands still" }.to_owned(),
         ]
     };
     match format {
@@ -171,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn regions_are_shown_with_user_keys() {
+    fn formats_region_boundaries_as_user_keys() {
         let raw = region(&"user/".into(), &"user/8".into(), Some(2));
         insta::assert_snapshot!(region_text(&raw, KeyLayout::RawV1), @"region 42  [user/ … user/8)  leader store 2  replicas 1,2,3  epoch 3/7");
         insta::assert_snapshot!(region_json(&raw), @r#"{"conf_ver":3,"end":"user/8","id":42,"leader_store":2,"start":"user/","stores":[1,2,3],"version":7}"#);

@@ -20,12 +20,13 @@ use super::{
 
 /// Arguments for `tinykv dev`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv dev                              store data in ./tinykv-data\n  \
-    tinykv dev --memory                     keep data in memory only\n  \
-    tinykv dev --stores 3                   run three stores, with three replicas per region\n  \
-    tinykv dev --config storage.api=v2      allow both raw and transactional data\n  \
-    tinykv dev --scheduler-addr 127.0.0.1:0 --store-addr 127.0.0.1:0 --status-addr 127.0.0.1:0 --ready-file ready.json")]
+#[command(
+    after_long_help = "Examples:\n  tinykv dev                              store data in ./tinykv-data\n  tinykv \
+     dev --memory                     keep data in memory only\n  tinykv dev --stores \
+     3                   run three stores, with three replicas per region\n  tinykv dev --config \
+     storage.api=v2      allow both raw and transactional data\n  tinykv dev --scheduler-addr \
+     127.0.0.1:0 --store-addr 127.0.0.1:0 --status-addr 127.0.0.1:0 --ready-file ready.json"
+)]
 pub(super) struct DevArgs {
     /// Number of stores [default: as many as the data directory holds, or 1 for a new cluster].
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
@@ -57,11 +58,13 @@ pub(super) struct DevArgs {
 
 /// Arguments for `tinykv start`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv start --roles scheduler --data /var/lib/tinykv\n  \
-    tinykv start --roles scheduler --scheduler-addr 10.0.0.1:2379 --initial-cluster 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379\n  \
-    tinykv start --roles scheduler --scheduler-addr 10.0.0.4:2379 --join 10.0.0.1:2379\n  \
-    tinykv start --roles store --data /var/lib/tinykv -e 10.0.0.1:2379 --addr 10.0.0.2:20160")]
+#[command(
+    after_long_help = "Examples:\n  tinykv start --roles scheduler --data /var/lib/tinykv\n  tinykv start --roles \
+     scheduler --scheduler-addr 10.0.0.1:2379 --initial-cluster \
+     10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379\n  tinykv start --roles scheduler --scheduler-addr \
+     10.0.0.4:2379 --join 10.0.0.1:2379\n  tinykv start --roles store --data /var/lib/tinykv -e \
+     10.0.0.1:2379 --addr 10.0.0.2:20160"
+)]
 pub(super) struct StartArgs {
     /// Comma-separated list of the roles that this node runs.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "scheduler,store")]
@@ -115,7 +118,7 @@ pub(super) fn dev(global: &Global, args: DevArgs) -> Result<(), CliError> {
         roles: Roles::ALL,
         ready_file: args.ready_file,
         print_ready: global.output == Format::Json,
-        watched: !global.quiet,
+        interactive: !global.quiet,
         color: global.color.stderr() == Style::Coloured,
         flags: FlagNames {
             scheduler_addr: "--scheduler-addr",
@@ -137,7 +140,7 @@ pub(super) fn start(global: &Global, args: StartArgs) -> Result<(), CliError> {
         roles,
         ready_file: args.ready_file,
         print_ready: global.output == Format::Json,
-        watched: false,
+        interactive: false,
         color: global.color.stderr() == Style::Coloured,
         flags: FlagNames {
             scheduler_addr: "--scheduler-addr",
@@ -212,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_flags_are_rejected() {
         for line in
             ["tinykv dev --stores 0", "tinykv dev --memory --data x", "tinykv start --roles cook"]
         {
@@ -222,10 +225,13 @@ mod tests {
 
     #[test]
     fn dev_flags_become_settings() {
-        let line = "tinykv dev --memory --scheduler-addr 127.0.0.1:0 --store-addr 127.0.0.1:0 --status-addr 127.0.0.1:0";
-        let (global, Command::Dev(args)) = parse(line) else { panic!("expected the dev subcommand") };
+        let line = "tinykv dev --memory --scheduler-addr 127.0.0.1:0 --store-addr 127.0.0.1:0 \
+             --status-addr 127.0.0.1:0";
+        let (global, Command::Dev(args)) = parse(line) else {
+            panic!("expected the dev subcommand")
+        };
         let loaded = config::load(&global, Base::Dev, Roles::ALL, dev_flags(&args)).unwrap();
-        assert!(loaded.config.keeps_nothing());
+        assert!(loaded.config.is_in_memory());
         for setting in ["scheduler.addr", "server.addr", "server.status-addr"] {
             assert!(loaded.origin(setting).to_string().starts_with("flag --"), "{setting}");
         }
@@ -233,8 +239,11 @@ mod tests {
 
     #[test]
     fn start_flags_become_settings() {
-        let line = "tinykv start --roles store --data d --addr h:1 --advertise-addr h:2 -e 10.0.0.1:2379,10.0.0.2:2379 -v";
-        let (global, Command::Start(args)) = parse(line) else { panic!("expected the start subcommand") };
+        let line = "tinykv start --roles store --data d --addr h:1 --advertise-addr h:2 -e \
+             10.0.0.1:2379,10.0.0.2:2379 -v";
+        let (global, Command::Start(args)) = parse(line) else {
+            panic!("expected the start subcommand")
+        };
         assert_eq!(args.roles, [Role::Store]);
         let config = config::load(&global, Base::Server, Roles::ALL, start_flags(&global, &args))
             .unwrap()
@@ -247,15 +256,23 @@ mod tests {
         assert_eq!(config.scheduler.endpoints, ["10.0.0.1:2379", "10.0.0.2:2379"]);
         assert_eq!(config.log.level, server::config::LogLevel::Debug);
 
-        let (global, Command::Start(args)) = parse("tinykv start") else { panic!("expected the start subcommand") };
+        let (global, Command::Start(args)) = parse("tinykv start") else {
+            panic!("expected the start subcommand")
+        };
         assert_eq!(args.roles, [Role::Scheduler, Role::Store]);
-        assert!(start_flags(&global, &args).is_empty(), "omitted flags should not override the configuration file");
+        assert!(
+            start_flags(&global, &args).is_empty(),
+            "omitted flags should not override the configuration file"
+        );
         let line = "tinykv start -e 127.0.0.1:2379";
-        let (global, Command::Start(args)) = parse(line) else { panic!("expected the start subcommand") };
+        let (global, Command::Start(args)) = parse(line) else {
+            panic!("expected the start subcommand")
+        };
         assert_eq!(
             start_flags(&global, &args).len(),
             1,
-            "an explicit endpoint should override the configuration file, even if it equals the default"
+            "an explicit endpoint should override the configuration file, even if it equals the \
+             default"
         );
     }
 }

@@ -19,12 +19,15 @@ use super::{
 
 /// Arguments for `tinykv scheduler`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv scheduler                 list the members and their roles\n  \
-    tinykv scheduler transfer        transfer leadership, e.g. before restarting the leader's machine\n  \
-    tinykv scheduler remove 4001     remove a member that is lost or no longer needed\n\n\
-    The ROLE column is \"leads\" for the leader, \"votes\" for a follower (voter), and \"learns\" for a learner, which does not count towards the quorum.\n\n\
-    To add a member, start it with: tinykv start --roles scheduler --join HOST:PORT")]
+#[command(
+    after_long_help = "Examples:\n  tinykv scheduler                 list the members and their roles\n  tinykv \
+     scheduler transfer        transfer leadership, e.g. before restarting the leader's \
+     machine\n  tinykv scheduler remove 4001     remove a member that is lost or no longer \
+     needed\n\n\
+     The ROLE column is \"leads\" for the leader, \"votes\" for a follower (voter), and \
+     \"learns\" for a learner, which does not count towards the quorum.\n\n\
+     To add a member, start it with: tinykv start --roles scheduler --join HOST:PORT"
+)]
 pub(super) struct SchedulerArgs {
     #[command(subcommand)]
     action: Option<Action>,
@@ -54,19 +57,19 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
     let wants_leader = matches!(args.action, Some(Action::Leader));
     let members = block_on(async {
         let client = connect(global).await?;
-        let done = match args.action {
+        let result = match args.action {
             None | Some(Action::Members | Action::Leader) => Ok(()),
             Some(Action::Transfer { id }) => client.transfer_leader(id).await,
             Some(Action::Remove { id }) => client.remove_member(id).await,
         };
         let remedy = "run `tinykv scheduler members` to list the members with their IDs and roles";
-        done.map_err(|error| CliError::from(error).listed_by(remedy))?;
+        result.map_err(|error| CliError::from(error).with_remedy_if_invalid(remedy))?;
         let members = client.members().await?;
         Ok(match wants_leader {
             true => Members { members, ..Members::default() },
             false => Members {
-                learners: client.learning_members().await?,
-                away: client.unreached_members(&members).await,
+                learners: client.learner_members().await?,
+                unreachable: client.unreachable_members(&members).await,
                 members,
             },
         })
@@ -105,7 +108,7 @@ struct Members {
     /// The IDs of the members that do not vote.
     learners: Vec<u64>,
     /// The members that this machine cannot reach, by ID, with the reason.
-    away: BTreeMap<u64, String>,
+    unreachable: BTreeMap<u64, String>,
 }
 
 impl Members {
@@ -113,32 +116,32 @@ impl Members {
         !self.learners.contains(&member.id)
     }
 
-    fn does(&self, member: &MemberInfo) -> String {
-        let does = match (member.is_leader, self.votes(member)) {
+    fn role(&self, member: &MemberInfo) -> String {
+        let role = match (member.is_leader, self.votes(member)) {
             (true, _) => "leads",
             (false, true) => "votes",
             (false, false) => "learns",
         };
-        match self.away.get(&member.id) {
-            Some(why) => format!("{does}, but does not answer: {why}"),
-            None => does.to_owned(),
+        match self.unreachable.get(&member.id) {
+            Some(why) => format!("{role}, but does not answer: {why}"),
+            None => role.to_owned(),
         }
     }
 
     fn show(&self, format: Format) -> String {
         let row = |member: &MemberInfo| {
             let id = member.id.to_string();
-            vec![id, member.name.clone(), address(member).to_owned(), self.does(member)]
+            vec![id, member.name.clone(), address(member).to_owned(), self.role(member)]
         };
         match format {
             Format::Json => {
-                let whole = |member: &MemberInfo| {
+                let member_json = |member: &MemberInfo| {
                     let mut object = to_json(member);
                     object["votes"] = self.votes(member).into();
-                    object["answers"] = (!self.away.contains_key(&member.id)).into();
+                    object["answers"] = (!self.unreachable.contains_key(&member.id)).into();
                     object
                 };
-                let members: Vec<_> = self.members.iter().map(whole).collect();
+                let members: Vec<_> = self.members.iter().map(member_json).collect();
                 format!("{}\n", json!({ "members": members }))
             }
             Format::Plain => {
@@ -162,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_listed_and_the_leader_is_marked() {
+    fn lists_members_with_roles() {
         let member = |id: u64, is_leader| MemberInfo {
             name: format!("tinykv-{id}"),
             id,
@@ -173,7 +176,7 @@ mod tests {
         let listed = Members {
             members: vec![member(1, false), member(2, true), member(3, false)],
             learners: vec![3],
-            away: BTreeMap::from([(1, refused)]),
+            unreachable: BTreeMap::from([(1, refused)]),
         };
         insta::assert_snapshot!(listed.show(Format::Table), @r"
         MEMBER  NAME      ADDRESS

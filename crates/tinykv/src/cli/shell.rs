@@ -36,7 +36,7 @@ use types::{Code, KeyMode};
 use self::parse::Command;
 use super::{
     CliError, Exit, Format, Global,
-    data::{self, Op, SpaceArgs},
+    data::{self, Op, ScopeArgs},
     output::{self, count, escape},
     regions::{region_json, region_text},
     status, txn_data,
@@ -49,7 +49,7 @@ pub(super) struct ShellArgs {
     #[arg(long)]
     keep_going: bool,
     #[command(flatten)]
-    space: SpaceArgs,
+    space: ScopeArgs,
 }
 
 /// Runs `tinykv shell`.
@@ -76,7 +76,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
         clock: RealClock::new(),
     };
     let result = match is_interactive {
-        true => repl.converse(),
+        true => repl.run_interactive(),
         false => repl.run_script(io::stdin().lock(), args.keep_going),
     };
     match repl.txn {
@@ -89,7 +89,7 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
 #[derive(PartialEq, Eq)]
 enum Next {
     Line,
-    Leave,
+    Quit,
 }
 
 struct Repl {
@@ -108,7 +108,7 @@ struct Repl {
 
 impl Repl {
     /// Reads and executes commands from the terminal until the user quits.
-    fn converse(&mut self) -> Result<(), CliError> {
+    fn run_interactive(&mut self) -> Result<(), CliError> {
         let endpoints = self.global.endpoints().join(",");
         let mode = prompt_word(self.mode);
         eprintln!(
@@ -118,8 +118,8 @@ impl Repl {
         let config = Config::builder().history_ignore_space(true).build();
         let terminal_failed = |error: ReadlineError| CliError::from(io::Error::other(error));
         let mut editor =
-            Editor::<Words, FileHistory>::with_config(config).map_err(terminal_failed)?;
-        editor.set_helper(Some(Words));
+            Editor::<ShellCompleter, FileHistory>::with_config(config).map_err(terminal_failed)?;
+        editor.set_helper(Some(ShellCompleter));
         let history = history_file();
         if let Some(path) = &history {
             // History is optional, so ignore errors.
@@ -140,7 +140,7 @@ impl Repl {
             let _ = editor.add_history_entry(&line);
             match self.execute(&line) {
                 Ok(Next::Line) => {}
-                Ok(Next::Leave) => break,
+                Ok(Next::Quit) => break,
                 Err(error) if error.exit() == Exit::Interrupted => {
                     eprintln!("interrupted; an in-flight write may still be applied")
                 }
@@ -159,7 +159,7 @@ impl Repl {
         for (number, line) in script.lines().enumerate() {
             let error = match self.execute(&line?) {
                 Ok(Next::Line) => continue,
-                Ok(Next::Leave) => break,
+                Ok(Next::Quit) => break,
                 Err(error) => error.at(&format!("line {}", number + 1)),
             };
             // An error without a code means Ctrl-C or a closed stdout. Both stop the script.
@@ -173,14 +173,15 @@ impl Repl {
     }
 
     fn execute(&mut self, line: &str) -> Result<Next, CliError> {
-        let wrong =
+        let syntax_error =
             |message| CliError::usage(message).with_cause("The line is not a valid shell command.");
-        let command = parse::parse(line)
-            .map_err(|message| wrong(message).with_remedy("type \\? to list the commands"))?;
+        let command = parse::parse(line).map_err(|message| {
+            syntax_error(message).with_remedy("type \\? to list the commands")
+        })?;
         let format = self.global.output;
         match command {
             None => {}
-            Some(Command::Quit) => return Ok(Next::Leave),
+            Some(Command::Quit) => return Ok(Next::Quit),
             Some(Command::Help) => eprint!("{}", parse::HELP),
             Some(Command::Out(format)) => self.global.output = format,
             Some(Command::Time(shows)) => {
@@ -247,9 +248,9 @@ impl Repl {
         })
     }
 
-    fn take_txn(&mut self, what: &str) -> Result<Transaction, CliError> {
+    fn take_txn(&mut self, command: &str) -> Result<Transaction, CliError> {
         self.txn.take().ok_or_else(|| {
-            CliError::usage(format!("cannot {what}: no transaction is in progress"))
+            CliError::usage(format!("cannot {command}: no transaction is in progress"))
                 .with_cause("No transaction was started, or it has already ended.")
                 .with_remedy("start a transaction with begin")
         })
@@ -265,7 +266,7 @@ impl Repl {
                 (Some(txn), _) => txn_data::perform(op, txn, format, &mut out).await,
                 (None, KeyMode::Raw) => data::perform(op, &self.raw, format, &mut out).await,
                 (None, KeyMode::Txn) => {
-                    txn_data::perform_alone(op, &self.txns, format, &mut out).await
+                    txn_data::perform_autocommit(op, &self.txns, format, &mut out).await
                 }
             }
         });
@@ -275,7 +276,7 @@ impl Repl {
         drop(out);
         if self.shows_time {
             self.note(&outcome(op, pairs, self.clock.monotonic() - started));
-        } else if self.is_interactive && is_cut(op, pairs) {
+        } else if self.is_interactive && reached_limit(op, pairs) {
             self.note("there may be more keys; use scan … limit N");
         }
         Ok(())
@@ -316,22 +317,25 @@ fn prompt_word(mode: KeyMode) -> &'static str {
 }
 
 /// Formats the summary line that follows a data command, including its latency.
-fn outcome(op: &Op, pairs: usize, took: Duration) -> String {
-    let took = output::duration(took);
+fn outcome(op: &Op, pairs: usize, elapsed: Duration) -> String {
+    let elapsed = output::duration(elapsed);
     match op {
-        Op::Get { .. } | Op::Ttl { .. } => format!("({took})"),
+        Op::Get { .. } | Op::Ttl { .. } => format!("({elapsed})"),
         Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } | Op::Cas { .. } => {
-            format!("ok ({took})")
+            format!("ok ({elapsed})")
         }
-        Op::Scan { .. } if is_cut(op, pairs) => {
-            format!("{} ({took}); there may be more keys, use scan … limit N", count(pairs, "key"))
+        Op::Scan { .. } if reached_limit(op, pairs) => {
+            format!(
+                "{} ({elapsed}); there may be more keys, use scan … limit N",
+                count(pairs, "key")
+            )
         }
-        Op::Scan { .. } => format!("{} ({took})", count(pairs, "key")),
+        Op::Scan { .. } => format!("{} ({elapsed})", count(pairs, "key")),
     }
 }
 
 /// Returns whether `op` is a scan that stopped at its limit.
-fn is_cut(op: &Op, pairs: usize) -> bool {
+fn reached_limit(op: &Op, pairs: usize) -> bool {
     matches!(op, Op::Scan { limit: Some(limit), .. } if *limit == pairs && pairs > 0)
 }
 
@@ -345,17 +349,17 @@ fn history_file() -> Option<PathBuf> {
 }
 
 /// Tab completion for command names and their keyword arguments.
-struct Words;
+struct ShellCompleter;
 
-impl Helper for Words {}
-impl Highlighter for Words {}
-impl Validator for Words {}
+impl Helper for ShellCompleter {}
+impl Highlighter for ShellCompleter {}
+impl Validator for ShellCompleter {}
 
-impl Hinter for Words {
+impl Hinter for ShellCompleter {
     type Hint = String;
 }
 
-impl Completer for Words {
+impl Completer for ShellCompleter {
     type Candidate = String;
 
     fn complete(
@@ -397,8 +401,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outcomes_have_their_time() {
-        let took = Duration::from_micros(1900);
+    fn summary_includes_latency() {
+        let elapsed = Duration::from_micros(1900);
         let key = Bytes::from("a");
         let scan = Op::Scan {
             range: KeyRange::all(),
@@ -407,16 +411,19 @@ mod tests {
             keys_only: false,
         };
         assert_eq!(
-            outcome(&Op::Put { key: key.clone(), value: key.clone(), ttl: None }, 1, took),
+            outcome(&Op::Put { key: key.clone(), value: key.clone(), ttl: None }, 1, elapsed),
             "ok (1.9 ms)"
         );
-        assert_eq!(outcome(&Op::Get { key, bare: false }, 1, took), "(1.9 ms)");
-        assert_eq!(outcome(&scan, 1, took), "1 key (1.9 ms)");
-        assert_eq!(outcome(&scan, 3, took), "3 keys (1.9 ms); there may be more keys, use scan … limit N");
+        assert_eq!(outcome(&Op::Get { key, bare: false }, 1, elapsed), "(1.9 ms)");
+        assert_eq!(outcome(&scan, 1, elapsed), "1 key (1.9 ms)");
+        assert_eq!(
+            outcome(&scan, 3, elapsed),
+            "3 keys (1.9 ms); there may be more keys, use scan … limit N"
+        );
     }
 
     #[test]
-    fn first_words_and_options_are_completed() {
+    fn completes_commands_and_options() {
         let all = |line: &str| complete(line).1.join(" ");
         assert_eq!(all("s"), "scan");
         assert_eq!(all("\\r"), "\\region \\raw");

@@ -12,7 +12,7 @@
 
 mod certificates;
 mod facts;
-mod judge;
+mod health;
 mod machines;
 
 use std::io::{self, Write as _};
@@ -30,21 +30,19 @@ use super::{
 
 pub(super) use certificates::{Reports, Warning};
 pub(super) use facts::Facts;
-pub(super) use judge::is_served;
+pub(super) use health::is_available;
 
 /// Arguments for `tinykv status`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Store states:\n  \
-    up          healthy\n  \
-    busy        overloaded\n  \
-    unreached   unreachable from this machine\n  \
-    silent      disconnected: the scheduler has received no heartbeat for 30 s\n  \
-    down        no heartbeat for longer than schedule.max-store-down-time\n  \
-    leaving     being decommissioned (PD's Offline state)\n  \
-    gone        decommissioned (PD's Tombstone state)\n\n\
-    Lines that start with ! are problems, and lines that start with · are notes.\n\n\
-    Exits with code 0 if the cluster is healthy, 8 if it has problems, and 4 if no scheduler responds."
+    after_long_help = "Store states:\n  up          healthy\n  busy        overloaded\n  unreached   unreachable \
+     from this machine\n  silent      disconnected: the scheduler has received no heartbeat for \
+     30 s\n  down        no heartbeat for longer than schedule.max-store-down-time\n  leaving     \
+     being decommissioned (PD's Offline state)\n  gone        decommissioned (PD's Tombstone \
+     state)\n\n\
+     Lines that start with ! are problems, and lines that start with · are notes.\n\n\
+     Exits with code 0 if the cluster is healthy, 8 if it has problems, and 4 if no scheduler \
+     responds."
 )]
 pub(super) struct StatusArgs {}
 
@@ -66,7 +64,7 @@ pub(super) struct Status {
     /// `healthy`.
     notes: Vec<String>,
     gc_barriers: Vec<Barrier>,
-    certificates: Vec<certificates::Listed>,
+    certificates: Vec<certificates::CertificateEntry>,
     /// Whether every node has a roles file. `None` if unknown, for example because TLS is disabled.
     roles_enforced: Option<bool>,
 }
@@ -142,7 +140,7 @@ pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
 
 /// Gathers facts about the cluster and evaluates its health.
 pub(super) async fn gather(global: &Global, client: &Client) -> Result<Status, CliError> {
-    Ok(Status::new(&Facts::ask(global, client).await?))
+    Ok(Status::new(&Facts::gather(global, client).await?))
 }
 
 impl Status {
@@ -158,9 +156,7 @@ impl Status {
             (problems, unavailable) => {
                 let (regions, problems) =
                     (count(unavailable, "region"), count(problems, "problem"));
-                style.error(&format!("{regions} unavailable"))
-                    + " · "
-                    + &problems
+                style.error(&format!("{regions} unavailable")) + " · " + &problems
             }
         };
         let mut out = format!(
@@ -194,7 +190,9 @@ impl Status {
             Format::Table => self.stores_table(),
             Format::Plain => self.to_plain(),
             Format::Json => {
-                let line = |store| serde_json::to_string(store).expect("store should serialize to JSON") + "\n";
+                let line = |store| {
+                    serde_json::to_string(store).expect("store should serialize to JSON") + "\n"
+                };
                 self.stores.iter().map(line).collect()
             }
         }
@@ -272,14 +270,14 @@ mod tests {
 
     const NOW: u64 = 1_763_800_000_000;
 
-    fn store(id: u64, silent_for_secs: u64) -> (StoreInfo, StoreStats) {
+    fn store(id: u64, heartbeat_age_secs: u64) -> (StoreInfo, StoreStats) {
         let info = StoreInfo {
             id: StoreId(id),
             address: format!("10.0.0.{id}:20160"),
             status_address: String::new(),
             version: "8.5.0".to_owned(),
             state: StoreState::Up,
-            last_heartbeat_ms: NOW - silent_for_secs * 1000,
+            last_heartbeat_ms: NOW - heartbeat_age_secs * 1000,
             labels: BTreeMap::new(),
         };
         let stats = StoreStats {
@@ -325,16 +323,16 @@ mod tests {
             state,
             members: vec![member],
             learners: Vec::new(),
-            away: BTreeMap::new(),
-            gives_timestamps: true,
+            unreachable_members: BTreeMap::new(),
+            tso_available: true,
             now_ms: NOW,
             replicas: 3,
             levels: None,
-            programs: stores.iter().map(|(store, _)| (store.id, "tinykv-0.1.0".into())).collect(),
+            binaries: stores.iter().map(|(store, _)| (store.id, "tinykv-0.1.0".into())).collect(),
             stores,
-            unreached: BTreeMap::new(),
-            obstacles: Vec::new(),
-            open: Vec::new(),
+            unreachable_stores: BTreeMap::new(),
+            removal_blockers: Vec::new(),
+            plaintext_ports: Vec::new(),
             regions: regions.to_vec(),
             down_after: Some(Duration::from_secs(30 * 60)),
             barriers: Ok(Vec::new()),
@@ -347,11 +345,11 @@ mod tests {
     }
 
     #[test]
-    fn what_the_scheduler_lacks_is_a_problem() {
+    fn unreachable_scheduler_and_missing_tso_are_problems() {
         let regions = [region(2, Some(1), &[])];
         let mut facts = facts(vec![store(1, 3), store(2, 9), store(3, 0)], &regions);
-        facts.away.insert(5, "Connection refused".to_owned());
-        facts.gives_timestamps = false;
+        facts.unreachable_members.insert(5, "Connection refused".to_owned());
+        facts.tso_available = false;
         let status = Status::new(&facts);
         assert_eq!(
             status.problems,
@@ -383,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_healthy_cluster_is_one_table() {
+    fn healthy_cluster_prints_summary_and_table() {
         let regions: Vec<_> = (1..=42).map(|id| region(id, Some(id % 3 + 1), &[])).collect();
         let status = status(vec![store(1, 3), store(2, 9), store(3, 0)], &regions);
         insta::assert_snapshot!(status.to_text(Style::Plain), @r"
@@ -401,11 +399,11 @@ mod tests {
     }
 
     #[test]
-    fn open_doors_are_named_with_what_closes_them() {
+    fn plaintext_ports_are_noted_with_remedy() {
         let regions = [region(1, Some(1), &[])];
         let notes = |open: &[&str]| {
             let mut facts = facts(vec![store(1, 3), store(2, 9), store(3, 0)], &regions);
-            facts.open = open.iter().map(|port| (*port).to_owned()).collect();
+            facts.plaintext_ports = open.iter().map(|port| (*port).to_owned()).collect();
             let status = Status::new(&facts);
             assert!(status.healthy, "plaintext ports should not make the cluster unhealthy");
             status.notes.join("\n")
@@ -416,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_stand_below_the_table() {
+    fn problems_are_listed_below_table() {
         let mut full = store(3, 0);
         full.1.available = 1 << 30;
         let regions = [region(1, None, &[2]), region(2, Some(1), &[2]), region(3, Some(1), &[])];
@@ -437,11 +435,11 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_what_is_said_first() {
+    fn summary_line_reports_unavailable_regions() {
         let regions = [region(1, Some(2), &[]), region(2, Some(1), &[])];
         let mut facts = facts(vec![store(1, 3), store(2, 5), store(3, 5)], &regions);
         for killed in [2, 3] {
-            facts.unreached.insert(StoreId(killed), "Connection refused".to_owned());
+            facts.unreachable_stores.insert(StoreId(killed), "Connection refused".to_owned());
         }
         let status = Status::new(&facts);
         assert!(!status.healthy);
@@ -469,37 +467,36 @@ mod tests {
     }
 
     #[test]
-    fn one_dead_store_of_three_stops_nothing() {
+    fn keys_stay_available_with_one_of_three_stores_down() {
         let regions = [region(1, Some(1), &[3])];
         let status = status(vec![store(1, 3), store(2, 5), store(3, 50)], &regions);
         assert_eq!((status.healthy, status.regions.unavailable), (false, 0));
-        assert!(
-            status.to_text(Style::Plain).contains("all keys available · 2 problems")
-        );
+        assert!(status.to_text(Style::Plain).contains("all keys available · 2 problems"));
     }
 
     #[test]
-    fn a_store_that_leaves_is_a_problem_only_if_something_keeps_it() {
+    fn decommission_is_a_problem_only_if_blocked() {
         let mut stores = vec![store(1, 0), store(2, 0), store(3, 0)];
         stores[2].0.state = StoreState::Offline;
         let regions = [region(1, Some(1), &[])];
         let obstacles = vec![(StoreId(3), "store 3 cannot be removed".to_owned())];
-        let stuck = Status::new(&Facts { obstacles, ..facts(stores.clone(), &regions) });
+        let stuck =
+            Status::new(&Facts { removal_blockers: obstacles, ..facts(stores.clone(), &regions) });
         assert_eq!(stuck.problems, ["store 3 cannot be removed"]);
         stores.push(store(4, 0));
-        let on_its_way = status(stores, &regions);
-        assert_eq!(on_its_way.problems, [""; 0]);
-        assert_eq!(on_its_way.notes, ["store 3 is being decommissioned: 1 region left to move"]);
+        let progressing = status(stores, &regions);
+        assert_eq!(progressing.problems, [""; 0]);
+        assert_eq!(progressing.notes, ["store 3 is being decommissioned: 1 region left to move"]);
     }
 
     #[test]
-    fn versions_that_differ_and_full_disks_and_unknown_keys_are_named() {
+    fn reports_mixed_versions_full_disks_and_range_gaps() {
         let mut stores = vec![store(1, 0), store(2, 0), store(3, 0)];
         stores[2].1.available = 1 << 20;
         let mut half = region(1, Some(3), &[]);
         half.region.range = KeyRange::new("b", "d");
         let mut facts = facts(stores, &[half]);
-        facts.programs.insert(StoreId(2), "tinykv-0.2.0".to_owned());
+        facts.binaries.insert(StoreId(2), "tinykv-0.2.0".to_owned());
         let status = Status::new(&facts);
         assert_eq!(
             status.notes,
@@ -510,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn regions_that_one_machine_would_stop_are_named() {
+    fn reports_regions_that_depend_on_one_machine() {
         let on_one = |id: u64| {
             let (info, stats) = store(id, 0);
             (StoreInfo { address: format!("10.0.0.1:{id}"), ..info }, stats)
@@ -518,10 +515,16 @@ mod tests {
         let regions = [region(1, Some(1), &[])];
         let mut stores = vec![on_one(1), on_one(2), on_one(3)];
         let alone = status(stores.clone(), &regions);
-        assert!(alone.healthy && alone.notes.is_empty(), "a single-machine cluster should get no warning");
+        assert!(
+            alone.healthy && alone.notes.is_empty(),
+            "a single-machine cluster should get no warning"
+        );
         stores[2] = store(3, 0);
         let two = status(stores.clone(), &regions);
-        assert!(two.healthy, "two machines allow no better placement, so the cluster should be healthy");
+        assert!(
+            two.healthy,
+            "two machines allow no better placement, so the cluster should be healthy"
+        );
         assert_eq!(two.notes, ["1 region would lose quorum if machine 10.0.0.1 failed"]);
         stores.push(store(4, 0));
         let enough = status(stores, &regions);
@@ -530,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn one_store_is_a_whole_cluster() {
+    fn single_store_cluster_is_healthy() {
         let mut only = region(1, Some(1), &[]);
         only.region.peers.truncate(1);
         let mut fresh = store(1, 0);
@@ -546,9 +549,9 @@ mod tests {
     }
 
     #[test]
-    fn a_store_is_down_after_the_configured_time() {
-        let state = |silent_for_secs, down_after_secs| {
-            let mut facts = facts(vec![store(1, silent_for_secs)], &[]);
+    fn store_is_down_after_max_store_down_time() {
+        let state = |heartbeat_age_secs, down_after_secs| {
+            let mut facts = facts(vec![store(1, heartbeat_age_secs)], &[]);
             facts.down_after = Some(Duration::from_secs(down_after_secs));
             Status::new(&facts).stores[0].state
         };
@@ -556,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_only_replica_leads_to_recovery_and_not_to_another_store() {
+    fn losing_the_only_replica_suggests_recovery() {
         let mut only = region(1, Some(1), &[]);
         only.region.peers.truncate(1);
         let advice = "only if that is impossible, run tinykv recover regions --without-store 1";
@@ -566,13 +569,13 @@ mod tests {
         stores[0].0.state = StoreState::Offline;
         stores[1].0.address = stores[0].0.address.clone();
         let mut replaced = facts(stores, std::slice::from_ref(&only));
-        replaced.obstacles.push((StoreId(1), "start another one".to_owned()));
+        replaced.removal_blockers.push((StoreId(1), "start another one".to_owned()));
         let problems = Status::new(&replaced).problems.join("\n");
         assert!(problems.contains(advice) && !problems.contains("another one"), "{problems}");
 
         // The scheduler has restarted since store 1 was lost.
         let mut forgotten = facts(vec![store(1, 0), store(2, 0)], &[only]);
-        forgotten.unreached.insert(StoreId(1), "Connection refused".to_owned());
+        forgotten.unreachable_stores.insert(StoreId(1), "Connection refused".to_owned());
         assert!(!Status::new(&forgotten).problems.join("\n").contains("recover"));
         forgotten.stores[0].0.last_heartbeat_ms = 0;
         assert!(Status::new(&forgotten).problems.join("\n").contains(advice));
@@ -606,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_a_note_in_its_last_month_and_a_problem_in_its_last_week() {
+    fn expiring_certificate_escalates_from_note_to_problem() {
         use tls::{Certificate, Kind, Report};
         let status = |kind, days: u64| {
             let mut report = Report::default();
@@ -628,12 +631,13 @@ mod tests {
         }
         assert_eq!([Kind::Client, Kind::OtherCa].map(|kind| counts(kind, 1)), [(0, 1); 2]);
         let problem = &status(Kind::Node, 3).problems[0];
-        let expected = "node certificate \"n\" expires in 3 days (2025-11-25T08:26:40Z), reported by store 1, store 2: issue";
+        let expected = "node certificate \"n\" expires in 3 days (2025-11-25T08:26:40Z), reported by store \
+             1, store 2: issue";
         assert!(problem.starts_with(expected), "{problem}");
     }
 
     #[test]
-    fn programs_get_one_object() {
+    fn json_status_is_a_single_object() {
         let status = status(vec![store(1, 4000)], &[region(1, Some(1), &[])]);
         insta::assert_snapshot!(status.to_json(), @r#"{"cluster_id":7312099,"healthy":false,"api_mode":"v1","key_mode":"raw","schedulers":[{"id":5,"name":"scheduler-1","client_urls":["http://10.0.0.1:2379"],"leader":true}],"stores":[{"id":1,"address":"10.0.0.1:20160","state":"down","version":"8.5.0","program":"tinykv-0.1.0","regions":1,"leaders":1,"capacity":85899345920,"available":75161927680,"used":1288490189,"memory_used":333000000,"memory_total":1073741824,"last_heartbeat_ms":1763796000000}],"regions":{"count":1,"unavailable":1,"leaderless":1,"read_only":0,"under_replicated":1,"on_one_machine":0,"unknown_ranges":0},"problems":["store 1: no heartbeat for 66.7 min","1 region without a leader","1 region without a majority, and with no replica left: start store 1 or 2 or 3 again on its old data directory; only if that can never be: start a new store, then run tinykv recover regions --without-store 1,2,3","1 region with fewer than 1 living replica"],"notes":[],"gc_barriers":[],"certificates":[],"roles_enforced":null}"#);
         let json: serde_json::Value = serde_json::from_str(&status.to_json()).unwrap();

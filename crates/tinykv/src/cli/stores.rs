@@ -14,10 +14,13 @@ use super::{
 
 /// Arguments for `tinykv stores`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv stores             list all stores, as in `tinykv status`\n  \
-    tinykv stores remove 3    decommission store 3\n\n\
-    A store is in the state \"leaving\" (PD's Offline) while it is being decommissioned, and in the state \"gone\" (PD's Tombstone) afterwards. See `tinykv status --help` for the other states.")]
+#[command(
+    after_long_help = "Examples:\n  tinykv stores             list all stores, as in `tinykv status`\n  tinykv \
+     stores remove 3    decommission store 3\n\n\
+     A store is in the state \"leaving\" (PD's Offline) while it is being decommissioned, and in \
+     the state \"gone\" (PD's Tombstone) afterwards. See `tinykv status --help` for the other \
+     states."
+)]
 pub(super) struct StoresArgs {
     #[command(subcommand)]
     action: Option<Action>,
@@ -44,7 +47,7 @@ enum Action {
 
 /// Runs `tinykv stores`.
 pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
-    let (method, path, said) = match args.action {
+    let (method, path, message) = match args.action {
         None => {
             let status = block_on(async { status::gather(global, &connect(global).await?).await })?;
             let text = status.stores_as(global.output);
@@ -52,8 +55,10 @@ pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
         }
         Some(Action::Remove { store, force }) => {
             let path = format!("store/{store}{}", if force { "?force=true" } else { "" });
-            let said = format!("decommissioning store {store}; run `tinykv status` to follow the progress\n");
-            (Method::Delete, path, said)
+            let message = format!(
+                "decommissioning store {store}; run `tinykv status` to follow the progress\n"
+            );
+            (Method::Delete, path, message)
         }
         Some(Action::Restore { store }) => {
             let path = format!("store/{store}/state?state=Up");
@@ -64,10 +69,11 @@ pub(super) fn run(global: &Global, args: StoresArgs) -> Result<(), CliError> {
             (Method::Delete, path, "deleted the records of decommissioned stores\n".to_owned())
         }
     };
-    block_on(pd::ask(global, method, &path))
-        .map_err(|error| error.listed_by("run `tinykv stores` to list the stores and their IDs"))?;
+    block_on(pd::request(global, method, &path)).map_err(|error| {
+        error.with_remedy_if_invalid("run `tinykv stores` to list the stores and their IDs")
+    })?;
     if !global.quiet {
-        io::stderr().lock().write_all(said.as_bytes())?;
+        io::stderr().lock().write_all(message.as_bytes())?;
     }
     Ok(())
 }

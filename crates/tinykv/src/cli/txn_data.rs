@@ -52,7 +52,9 @@ pub(super) async fn perform(
         Op::Put { ttl: Some(_), .. } | Op::Ttl { .. } => {
             Err(raw_only("transactional keys do not support a TTL"))
         }
-        Op::Cas { .. } => Err(raw_only("cas requires raw keys; in a transaction, use get and put instead")),
+        Op::Cas { .. } => {
+            Err(raw_only("cas requires raw keys; in a transaction, use get and put instead"))
+        }
     }
 }
 
@@ -60,21 +62,21 @@ pub(super) async fn perform(
 ///
 /// # Errors
 /// Returns the errors of [`perform`] and of the commit.
-pub(super) async fn perform_alone(
+pub(super) async fn perform_autocommit(
     op: &Op,
     txns: &TxnClient,
     format: Format,
     out: &mut impl Write,
 ) -> Result<usize, CliError> {
-    let mut all = 0;
+    let mut total = 0;
     loop {
         let mut txn = txns.begin().await?;
         let pairs = perform(op, &mut txn, format, out).await?;
         commit(txn, txns).await?;
-        all += pairs;
+        total += pairs;
         // Transaction size is limited, so delete a large range with one transaction per page.
         if !matches!(op, Op::DeleteRange { .. }) || pairs < limits::CLIENT_SCAN_PAGE {
-            return Ok(all);
+            return Ok(total);
         }
     }
 }

@@ -66,17 +66,17 @@ fn cluster_on(host: &str) {
 }
 
 #[test]
-fn a_cluster_runs_on_ipv6() {
+fn cluster_runs_on_ipv6() {
     cluster_on("[::1]");
 }
 
 #[test]
-fn a_cluster_keeps_its_host_names() {
+fn cluster_preserves_host_names() {
     cluster_on("localhost");
 }
 
 #[test]
-fn the_course_programs_take_ipv6() {
+fn course_binaries_accept_ipv6() {
     let root = tempfile::tempdir().unwrap();
     let (_scheduler, ready) = start(SCHEDULER, root.path(), "pd", "-client-urls http://[::1]:0");
     let endpoint = ready["scheduler"].as_str().unwrap();
@@ -87,7 +87,7 @@ fn the_course_programs_take_ipv6() {
 }
 
 #[test]
-fn an_encrypted_cluster_moves_to_new_addresses() {
+fn tls_cluster_restarts_on_new_addresses() {
     let root = tempfile::tempdir().unwrap();
     let root = root.path();
     let hosts: Vec<String> = (241..=246).map(own_host).collect();

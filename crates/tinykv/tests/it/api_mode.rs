@@ -10,7 +10,7 @@ use crate::{
 };
 
 #[test]
-fn prefixes_of_roles_follow_the_mode_that_a_node_adopts() {
+fn role_prefixes_follow_adopted_api_mode() {
     let root = tempfile::tempdir().unwrap();
     let root = root.path();
     let tls = certificates(root, &["127.0.0.1".to_owned()]);

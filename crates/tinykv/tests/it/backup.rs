@@ -13,10 +13,10 @@ use std::{
 };
 
 use backup::{
-    BackupDone, BackupOptions, Error, Extent, Folder, OnConflict, Pin, Progress, Repository,
-    RestoreDone, RestoreOptions, Storage, Target, back_up, prune, restore, verify,
+    BackupOptions, BackupSummary, BackupType, Error, LocalStorage, OnConflict, Pin, Progress,
+    Repository, RestoreOptions, RestoreSummary, Storage, Target, back_up, prune, restore, verify,
 };
-use client::{Client, Pair, Security, TimeToLive, dial::Way, scheduler::Scheduler};
+use client::{Client, Pair, Security, TimeToLive, dial::Dialer, scheduler::Scheduler};
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
 use proto::{
     kvrpcpb::UnsafeDestroyRangeRequest, pdpb::UpdateGcSafePointRequest,
@@ -38,19 +38,19 @@ pub(crate) async fn cluster(api: ApiMode) -> (Cluster, Client) {
     (cluster, client)
 }
 
-pub(crate) fn folder(dir: &Path) -> Repository {
-    Repository::new(Arc::new(Folder::new(dir)))
+pub(crate) fn folder_repository(dir: &Path) -> Repository {
+    Repository::new(Arc::new(LocalStorage::new(dir)))
 }
 
-async fn make(client: &Client, repository: &Repository) -> Result<BackupDone, Error> {
+async fn take_backup(client: &Client, repository: &Repository) -> Result<BackupSummary, Error> {
     back_up(client, repository, &BackupOptions::default(), &Progress::default()).await
 }
 
-async fn bring_back(
+async fn restore_newest(
     client: &Client,
     repository: &Repository,
     options: RestoreOptions,
-) -> Result<RestoreDone, Error> {
+) -> Result<RestoreSummary, Error> {
     let name = repository.find(None).await?;
     let manifest = repository.manifest(&name).await?;
     restore(client, repository, &manifest, &options, &Progress::default()).await
@@ -66,7 +66,7 @@ pub(crate) async fn put_all(client: &Client, pairs: &[(String, String)]) {
     }
 }
 
-async fn all(client: &Client) -> Vec<Pair> {
+async fn scan_all(client: &Client) -> Vec<Pair> {
     let txn = client.txn().begin().await.unwrap();
     txn.scan(KeyRange::all(), 10_000).await.unwrap()
 }
@@ -75,14 +75,14 @@ pub(crate) fn numbered(count: usize, value: &str) -> Vec<(String, String)> {
     (0..count).map(|number| (format!("key/{number:04}"), format!("{value}-{number}"))).collect()
 }
 
-async fn until_split(client: &Client) {
+async fn wait_for_splits(client: &Client) {
     while client.regions(KeyRange::all(), 4).await.unwrap().len() < 4 {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_is_in_a_backup_whole_or_not_at_all() {
+async fn backup_preserves_transaction_atomicity() {
     const ACCOUNTS: usize = 40;
     const MONEY: i64 = 100;
     let account = |number: usize| Bytes::from(format!("account-{number:03}"));
@@ -90,7 +90,7 @@ async fn a_transaction_is_in_a_backup_whole_or_not_at_all() {
     let opening: Vec<_> =
         (0..ACCOUNTS).map(|number| (format!("account-{number:03}"), MONEY.to_string())).collect();
     put_all(&client, &opening).await;
-    until_split(&client).await;
+    wait_for_splits(&client).await;
 
     // This transaction starts before the first backup and commits just before the last one.
     let mut across = client.txn().begin_pessimistic().await.unwrap();
@@ -103,26 +103,26 @@ async fn a_transaction_is_in_a_backup_whole_or_not_at_all() {
             for round in 0usize.. {
                 let (from, to) = (mover + 4 * (round % 5), mover + 20 + 4 * (round % 5));
                 let mut txn = txns.begin().await.unwrap();
-                let mut has = [0; 2];
-                for (has, number) in has.iter_mut().zip([from, to]) {
+                let mut balances = [0; 2];
+                for (balances, number) in balances.iter_mut().zip([from, to]) {
                     let value = txn.get(account(number)).await.unwrap().unwrap();
-                    *has = std::str::from_utf8(&value).unwrap().parse::<i64>().unwrap();
+                    *balances = std::str::from_utf8(&value).unwrap().parse::<i64>().unwrap();
                 }
-                txn.put(account(from), (has[0] - 1).to_string()).await.unwrap();
-                txn.put(account(to), (has[1] + 1).to_string()).await.unwrap();
+                txn.put(account(from), (balances[0] - 1).to_string()).await.unwrap();
+                txn.put(account(to), (balances[1] + 1).to_string()).await.unwrap();
                 txn.commit().await.unwrap();
             }
         })
     });
     let movers: Vec<_> = movers.collect();
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder(dir.path());
-    let mut moments = Vec::new();
+    let repository = folder_repository(dir.path());
+    let mut backup_timestamps = Vec::new();
     for _ in 0..5 {
-        moments.push(make(&client, &repository).await.unwrap().head.at);
+        backup_timestamps.push(take_backup(&client, &repository).await.unwrap().header.backup_ts);
     }
     across.commit().await.unwrap();
-    make(&client, &repository).await.unwrap();
+    take_backup(&client, &repository).await.unwrap();
     movers.iter().for_each(|mover| mover.abort());
 
     let mut different = Vec::new();
@@ -131,9 +131,12 @@ async fn a_transaction_is_in_a_backup_whole_or_not_at_all() {
         let manifest = repository.manifest(&name).await.unwrap();
         let (options, progress) = (RestoreOptions::default(), Progress::default());
         restore(&client, &repository, &manifest, &options, &progress).await.unwrap();
-        let mut pairs = all(&client).await;
+        let mut pairs = scan_all(&client).await;
         let across = pairs.extract_if(.., |pair| !pair.key.starts_with(b"account-")).count();
-        assert_eq!(across, if moments.contains(&manifest.head.at) { 0 } else { 2 });
+        assert_eq!(
+            across,
+            if backup_timestamps.contains(&manifest.header.backup_ts) { 0 } else { 2 }
+        );
         let amount =
             |pair: &Pair| std::str::from_utf8(&pair.value).unwrap().parse::<i64>().unwrap();
         assert_eq!(pairs.len(), ACCOUNTS);
@@ -145,7 +148,7 @@ async fn a_transaction_is_in_a_backup_whole_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn raw_data_come_back_in_every_column_family_and_end_when_they_should() {
+async fn raw_restore_preserves_column_families_and_ttls() {
     let (_cluster, client) = cluster(ApiMode::V2).await;
     let raw = client.raw();
     for number in 0..40 {
@@ -155,18 +158,18 @@ async fn raw_data_come_back_in_every_column_family_and_end_when_they_should() {
     raw.clone().with_cf(Cf::Write).put("other", "family").await.unwrap();
     raw.put("empty", "").await.unwrap();
     put_all(&client, &numbered(10, "beside them")).await;
-    until_split(&client).await;
+    wait_for_splits(&client).await;
 
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder(dir.path());
-    assert_eq!(make(&client, &repository).await.unwrap().pairs, 53);
+    let repository = folder_repository(dir.path());
+    assert_eq!(take_backup(&client, &repository).await.unwrap().pairs, 53);
     let (_cluster, restored) = cluster(ApiMode::V2).await;
-    let done = bring_back(&restored, &repository, RestoreOptions::default()).await.unwrap();
-    assert_eq!(done, RestoreDone { written: 53, ..RestoreDone::default() });
+    let done = restore_newest(&restored, &repository, RestoreOptions::default()).await.unwrap();
+    assert_eq!(done, RestoreSummary { written: 53, ..RestoreSummary::default() });
     let sums =
         (raw.checksum(KeyRange::all()).await, restored.raw().checksum(KeyRange::all()).await);
     assert_eq!(sums.0, sums.1);
-    assert_eq!(all(&client).await, all(&restored).await);
+    assert_eq!(scan_all(&client).await, scan_all(&restored).await);
     let family = restored.raw().with_cf(Cf::Write).get("other").await.unwrap();
     assert_eq!(family, Some("family".into()));
     let left = restored.raw().ttl("ends").await.unwrap();
@@ -175,7 +178,7 @@ async fn raw_data_come_back_in_every_column_family_and_end_when_they_should() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn raw_data_of_a_region_are_of_one_moment() {
+async fn raw_backup_is_consistent_within_region() {
     let cluster = Cluster::builder().start().await.unwrap();
     let client = cluster.client().await.unwrap();
     let raw = client.raw();
@@ -191,7 +194,7 @@ async fn raw_data_of_a_region_are_of_one_moment() {
         }
     });
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder(dir.path());
+    let repository = folder_repository(dir.path());
     let mut seen = Vec::new();
     for _ in 0..5 {
         // Throttle the backup, so that concurrent writes happen between the messages.
@@ -200,7 +203,7 @@ async fn raw_data_of_a_region_are_of_one_moment() {
         assert_eq!(done.pairs, 42);
         let manifest = repository.manifest(&done.name).await.unwrap();
         let mut pairs = Vec::new();
-        for piece in manifest.pieces() {
+        for piece in manifest.chunks() {
             pairs.extend(repository.pairs(piece).await.unwrap());
         }
         let (first, last) = (&pairs[0], &pairs[41]);
@@ -215,7 +218,7 @@ async fn raw_data_of_a_region_are_of_one_moment() {
 
 /// Directory storage that calls a hook before each read and write. An error from the hook fails the
 /// operation.
-pub(crate) struct Hooked<F>(pub(crate) Folder, pub(crate) F);
+pub(crate) struct Hooked<F>(pub(crate) LocalStorage, pub(crate) F);
 
 /// The storage operation that a hook is called for.
 #[derive(Clone, Copy)]
@@ -266,75 +269,78 @@ impl<F: Fn(Access<'_>) -> Result<(), Error> + Send + Sync> Storage for Hooked<F>
 
 /// Returns a repository whose writes fail after the first `writes`, as if the process had been
 /// killed at that point.
-fn mortal(dir: &Path, writes: usize) -> Repository {
+fn failing_after(dir: &Path, writes: usize) -> Repository {
     let done = AtomicUsize::new(0);
-    Repository::new(Arc::new(Hooked(Folder::new(dir), move |access: Access<'_>| match access {
-        Access::Write if writes <= done.fetch_add(1, Ordering::Relaxed) => {
-            Err(Error::Storage { name: "killed".to_owned(), reason: String::new() })
-        }
-        _ => Ok(()),
-    })))
+    Repository::new(Arc::new(Hooked(
+        LocalStorage::new(dir),
+        move |access: Access<'_>| match access {
+            Access::Write if writes <= done.fetch_add(1, Ordering::Relaxed) => {
+                Err(Error::Storage { name: "killed".to_owned(), reason: String::new() })
+            }
+            _ => Ok(()),
+        },
+    )))
 }
 
 #[tokio::test]
-async fn a_backup_that_was_cut_short_anywhere_is_none_until_it_is_gone_on_with() {
+async fn interrupted_backup_is_invisible_until_resumed() {
     let (_cluster, client) = cluster(ApiMode::V1).await;
     put_all(&client, &numbered(40, "first")).await;
-    until_split(&client).await;
-    let before = all(&client).await;
+    wait_for_splits(&client).await;
+    let before = scan_all(&client).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder(dir.path());
-    let mut cuts = 0;
+    let repository = folder_repository(dir.path());
+    let mut interruptions = 0;
     let done = loop {
         // Allow one more write than in the previous attempt.
-        match make(&client, &mortal(dir.path(), cuts)).await {
+        match take_backup(&client, &failing_after(dir.path(), interruptions)).await {
             Ok(done) => break done,
             Err(error) => assert_eq!(error.code(), Code::BackupStorage),
         }
-        cuts += 1;
+        interruptions += 1;
         if let Ok(name) = repository.find(None).await {
             // The backup is complete, and only the cleanup was interrupted.
             let verified = verify(&repository, &[name], &Progress::default()).await.unwrap();
-            assert_eq!(verified.damaged, []);
-            break make(&client, &repository).await.unwrap();
+            assert_eq!(verified.corrupt, []);
+            break take_backup(&client, &repository).await.unwrap();
         }
         // This write comes after the backup's timestamp, so the resumed backup must not include it.
-        put_all(&client, &numbered(1, &format!("later {cuts}"))).await;
+        put_all(&client, &numbered(1, &format!("later {interruptions}"))).await;
     };
-    assert!(2 < cuts);
-    assert!(done.was_begun);
+    assert!(2 < interruptions);
+    assert!(done.resumed);
     assert_eq!(repository.names().await.unwrap(), std::slice::from_ref(&done.name));
     let manifest = repository.manifest(&done.name).await.unwrap();
     let (_cluster, restored) = cluster(ApiMode::V1).await;
     let (options, progress) = (RestoreOptions::default(), Progress::default());
     restore(&restored, &repository, &manifest, &options, &progress).await.unwrap();
-    let snapshot = client.txn().snapshot(manifest.head.at);
-    let then = snapshot.scan(KeyRange::all(), 10_000).await.unwrap();
-    assert_eq!(all(&restored).await, then);
-    assert_eq!(then[1..], before[1..]);
+    let snapshot = client.txn().snapshot(manifest.header.backup_ts);
+    let expected = snapshot.scan(KeyRange::all(), 10_000).await.unwrap();
+    assert_eq!(scan_all(&restored).await, expected);
+    assert_eq!(expected[1..], before[1..]);
 }
 
 #[tokio::test]
-async fn only_what_is_new_is_stored_and_only_what_nobody_needs_is_removed() {
+async fn backups_share_chunks_and_prune_keeps_referenced_ones() {
     let (_cluster, client) = cluster(ApiMode::V1).await;
     put_all(&client, &numbered(60, "first")).await;
-    until_split(&client).await;
+    wait_for_splits(&client).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder(dir.path());
-    let first = make(&client, &repository).await.unwrap();
-    assert!(3 < first.pieces);
-    assert_eq!(first.new_pieces, first.pieces);
+    let repository = folder_repository(dir.path());
+    let first = take_backup(&client, &repository).await.unwrap();
+    assert!(3 < first.chunks);
+    assert_eq!(first.new_chunks, first.chunks);
     put_all(&client, &[("key/0003".to_owned(), "changed".to_owned())]).await;
-    let second = make(&client, &repository).await.unwrap();
-    assert!((1..=2).contains(&second.new_pieces), "{second:?}");
+    let second = take_backup(&client, &repository).await.unwrap();
+    assert!((1..=2).contains(&second.new_chunks), "{second:?}");
 
     let kept = prune(&repository, Duration::from_secs(3600), &[]).await.unwrap();
-    assert_eq!((kept.backups.len(), kept.left), (0, 2));
+    assert_eq!((kept.backups.len(), kept.remaining), (0, 2));
     let pruned = prune(&repository, Duration::ZERO, &[]).await.unwrap();
-    assert_eq!((pruned.backups, pruned.left), (vec![first.name], 1));
-    assert!(0 < pruned.pieces);
+    assert_eq!((pruned.backups, pruned.remaining), (vec![first.name], 1));
+    assert!(0 < pruned.chunks);
     let left = verify(&repository, &[second.name], &Progress::default()).await.unwrap();
-    assert_eq!((left.damaged, left.pieces), (vec![], second.pieces));
+    assert_eq!((left.corrupt, left.chunks), (vec![], second.chunks));
 }
 
 /// Restores each backup into a new cluster, and asserts that the result equals the source cluster's
@@ -342,24 +348,25 @@ async fn only_what_is_new_is_stored_and_only_what_nobody_needs_is_removed() {
 async fn assert_restorable(client: &Client, repository: &Repository) {
     for name in repository.names().await.unwrap() {
         let manifest = repository.manifest(&name).await.unwrap();
-        let then = client.txn().snapshot(manifest.head.at).scan(KeyRange::all(), 10_000).await;
+        let expected =
+            client.txn().snapshot(manifest.header.backup_ts).scan(KeyRange::all(), 10_000).await;
         let (_cluster, restored) = cluster(ApiMode::V1).await;
         let (options, progress) = (RestoreOptions::default(), Progress::default());
         restore(&restored, repository, &manifest, &options, &progress).await.unwrap();
-        assert_eq!(all(&restored).await, then.unwrap(), "{name}");
+        assert_eq!(scan_all(&restored).await, expected.unwrap(), "{name}");
     }
 }
 
 /// The timeout for direct RPCs.
-const LIMIT: Duration = Duration::from_secs(20);
+const RPC_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test]
-async fn after_the_first_backup_only_what_was_written_since_is_read() {
+async fn incremental_backup_reads_only_changes() {
     let (cluster, client) = cluster(ApiMode::V1).await;
     put_all(&client, &numbered(200, &"long ".repeat(100))).await;
-    until_split(&client).await;
+    wait_for_splits(&client).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder(dir.path());
+    let repository = folder_repository(dir.path());
     let backup = async || {
         let progress = Progress::default();
         let options = BackupOptions::default();
@@ -367,7 +374,7 @@ async fn after_the_first_backup_only_what_was_written_since_is_read() {
         (done, progress.get().2)
     };
     let (first, all_bytes) = backup().await;
-    assert_eq!(first.extent, Extent::All);
+    assert_eq!(first.backup_type, BackupType::Full);
 
     // Add enough keys to change the region boundaries before the next backup.
     let new = |number: usize| (format!("key/{:04}/new", 3 * number), "new".to_owned());
@@ -379,14 +386,14 @@ async fn after_the_first_backup_only_what_was_written_since_is_read() {
     txn.put("key/0001", "changed").await.unwrap();
     txn.commit().await.unwrap();
     let (second, bytes) = backup().await;
-    assert_eq!(second.extent, Extent::Since(first.name.clone()));
+    assert_eq!(second.backup_type, BackupType::Incremental(first.name.clone()));
     assert!(0 < bytes && bytes < all_bytes / 10, "{bytes} of {all_bytes} bytes were read");
     let mut before = second.name.clone();
     let third = loop {
         let (third, bytes) = backup().await;
-        assert_eq!((&third.extent, bytes), (&Extent::Since(before), 0));
+        assert_eq!((&third.backup_type, bytes), (&BackupType::Incremental(before), 0));
         assert_eq!(third.pairs, second.pairs);
-        if third.new_pieces == 0 {
+        if third.new_chunks == 0 {
             break third;
         }
         // Regions were still splitting, which changes the chunk boundaries. Retry until they are
@@ -399,147 +406,157 @@ async fn after_the_first_backup_only_what_was_written_since_is_read() {
     // notice the missing keys.
     put_all(&client, &numbered(1, "once more")).await;
     let destroyed = KeyRange::new("key/0050", "key/0060");
-    let left = all(&client).await.iter().filter(|pair| !destroyed.contains(&pair.key)).count();
-    let store = Way::to(&cluster.stores()[0], LIMIT, &Security::default()).unwrap();
+    let left = scan_all(&client).await.iter().filter(|pair| !destroyed.contains(&pair.key)).count();
+    let store = Dialer::to(&cluster.stores()[0], RPC_TIMEOUT, &Security::default()).unwrap();
     let KeyRange { start: start_key, end: end_key } = destroyed;
     let request = UnsafeDestroyRangeRequest { start_key, end_key, ..Default::default() };
     let mut store = TikvClient::new(store.connect().await.unwrap());
-    let answer = store.unsafe_destroy_range(request).await.unwrap();
-    assert_eq!(answer.into_inner().error, "");
+    let response = store.unsafe_destroy_range(request).await.unwrap();
+    assert_eq!(response.into_inner().error, "");
     let (fourth, _) = backup().await;
-    assert_eq!((fourth.extent, fourth.pairs), (Extent::Since(third.name), left as u64));
+    assert_eq!(
+        (fourth.backup_type, fourth.pairs),
+        (BackupType::Incremental(third.name), left as u64)
+    );
     let pruned = prune(&repository, Duration::ZERO, &[]).await.unwrap();
-    assert_eq!(pruned.left, 1);
+    assert_eq!(pruned.remaining, 1);
     assert_restorable(&client, &repository).await;
 
     // Remove the backup's service safe point, and advance GC past the backup. The next backup must
     // then read all data.
     put_all(&client, &numbered(1, "changed after it")).await;
     let service = format!("tinykv-backup-{}", fourth.name);
-    client.txn().release_versions(&service).await.unwrap();
-    let scheduler = Scheduler::new(cluster.endpoints(), LIMIT).unwrap();
+    client.txn().remove_service_safe_point(&service).await.unwrap();
+    let scheduler = Scheduler::new(cluster.endpoints(), RPC_TIMEOUT).unwrap();
     let safe_point = client.timestamp().await.unwrap().0;
     let request = UpdateGcSafePointRequest { header: None, safe_point };
     scheduler.update_gc_safe_point(request).await.unwrap();
     let (fifth, _) = backup().await;
-    assert_eq!((fifth.extent, fifth.pairs), (Extent::Lapsed(fourth.name), left as u64));
+    assert_eq!(
+        (fifth.backup_type, fifth.pairs),
+        (BackupType::BaseExpired(fourth.name), left as u64)
+    );
     prune(&repository, Duration::ZERO, &[]).await.unwrap();
     assert_restorable(&client, &repository).await;
 }
 
 #[tokio::test]
-async fn damage_is_found_and_never_restored() {
+async fn corruption_is_detected_and_never_restored() {
     let (_cluster, client) = cluster(ApiMode::V1).await;
     // Eight keys fit in one region, so the backup has a single chunk.
     put_all(&client, &numbered(8, "first")).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder(dir.path());
-    let done = make(&client, &repository).await.unwrap();
+    let repository = folder_repository(dir.path());
+    let done = take_backup(&client, &repository).await.unwrap();
     let files = std::fs::read_dir(dir.path().join("pieces")).unwrap();
     let (_cluster, restored) = cluster(ApiMode::V1).await;
     for file in files.map(|entry| entry.unwrap().path()) {
-        let whole = std::fs::read(&file).unwrap();
-        for at in [0, whole.len() / 2, whole.len() - 1] {
-            let mut damaged = whole.clone();
-            damaged[at] ^= 1;
-            std::fs::write(&file, damaged).unwrap();
+        let intact = std::fs::read(&file).unwrap();
+        for at in [0, intact.len() / 2, intact.len() - 1] {
+            let mut corrupt = intact.clone();
+            corrupt[at] ^= 1;
+            std::fs::write(&file, corrupt).unwrap();
             let names = [done.name.clone()];
             let found = verify(&repository, &names, &Progress::default()).await.unwrap();
-            assert_eq!(found.damaged.len(), 1);
-            assert_eq!(found.damaged[0].backups, names);
-            let error = bring_back(&restored, &repository, RestoreOptions::default()).await;
+            assert_eq!(found.corrupt.len(), 1);
+            assert_eq!(found.corrupt[0].backups, names);
+            let error = restore_newest(&restored, &repository, RestoreOptions::default()).await;
             assert_eq!(error.unwrap_err().code(), Code::BackupDamaged);
         }
         std::fs::remove_file(&file).unwrap();
-        let error = bring_back(&restored, &repository, RestoreOptions::default()).await;
+        let error = restore_newest(&restored, &repository, RestoreOptions::default()).await;
         assert_eq!(error.unwrap_err().code(), Code::BackupDamaged);
-        assert_eq!(all(&restored).await, []);
-        let again = make(&client, &repository).await.unwrap();
-        assert_eq!(again.new_pieces, 1, "the next backup should rewrite the missing chunk");
-        assert_eq!(std::fs::read(&file).unwrap(), whole);
+        assert_eq!(scan_all(&restored).await, []);
+        let again = take_backup(&client, &repository).await.unwrap();
+        assert_eq!(again.new_chunks, 1, "the next backup should rewrite the missing chunk");
+        assert_eq!(std::fs::read(&file).unwrap(), intact);
     }
-    bring_back(&restored, &repository, RestoreOptions::default()).await.unwrap();
-    assert_eq!(all(&restored).await, all(&client).await);
+    restore_newest(&restored, &repository, RestoreOptions::default()).await.unwrap();
+    assert_eq!(scan_all(&restored).await, scan_all(&client).await);
 }
 
 #[tokio::test]
-async fn a_damaged_backup_does_not_hide_the_others_and_can_be_removed() {
+async fn corrupt_backup_is_removable_and_does_not_hide_others() {
     let (cluster, client) = cluster(ApiMode::V1).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder(dir.path());
+    let repository = folder_repository(dir.path());
     put_all(&client, &numbered(2, "first")).await;
-    let lost = make(&client, &repository).await.unwrap().name;
+    let lost = take_backup(&client, &repository).await.unwrap().name;
     put_all(&client, &numbered(2, "second")).await;
-    let whole = make(&client, &repository).await.unwrap().name;
+    let intact = take_backup(&client, &repository).await.unwrap().name;
     std::fs::write(dir.path().join("backups/notes.txt"), "which disk was it?").unwrap();
     std::fs::write(dir.path().join("backups").join(&lost), "TKBK").unwrap();
 
     let at = dir.path().to_str().unwrap();
-    let (code, listed, said) = run(&cluster, &["backup", "list", at, "-o", "plain"], b"");
-    assert_eq!((code, listed), (Some(1), format!("{whole}\n")), "{said}");
-    assert!(said.contains("TK8002") && said.contains(&lost), "{said}");
+    let (code, listed, stderr) = run(&cluster, &["backup", "list", at, "-o", "plain"], b"");
+    assert_eq!((code, listed), (Some(1), format!("{intact}\n")), "{stderr}");
+    assert!(stderr.contains("TK8002") && stderr.contains(&lost), "{stderr}");
     let prune = ["backup", "prune", at, "--keep", "1d"];
-    assert!(run(&cluster, &prune, b"").2.contains("TK8002"), "prune should fail, because the corrupt backup's chunks are unknown");
+    assert!(
+        run(&cluster, &prune, b"").2.contains("TK8002"),
+        "prune should fail, because the corrupt backup's chunks are unknown"
+    );
     run(&cluster, &["backup", "verify", at, "--remove-damaged"], b"");
     assert!(tinykv(&cluster, &prune).ends_with("1 backup left\n"));
-    assert_eq!(tinykv(&cluster, &["backup", "list", at, "-o", "plain"]), format!("{whole}\n"));
-    let (code, _, said) = run(&cluster, &["backup", "list", "/no/such/folder"], b"");
-    assert_eq!(code, Some(5), "{said}");
+    assert_eq!(tinykv(&cluster, &["backup", "list", at, "-o", "plain"]), format!("{intact}\n"));
+    let (code, _, stderr) = run(&cluster, &["backup", "list", "/no/such/folder"], b"");
+    assert_eq!(code, Some(5), "{stderr}");
 }
 
 #[tokio::test]
-async fn a_cluster_takes_the_part_of_a_backup_that_is_of_its_kind() {
+async fn v1_cluster_restores_one_key_mode_of_mixed_backup() {
     let (_cluster, client) = cluster(ApiMode::V2).await;
     client.raw().put("user/1", "raw").await.unwrap();
     put_all(&client, &numbered(2, "beside it")).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder(dir.path());
-    make(&client, &repository).await.unwrap();
+    let repository = folder_repository(dir.path());
+    take_backup(&client, &repository).await.unwrap();
     let (_cluster, restored) = cluster(ApiMode::V1).await;
-    let error = bring_back(&restored, &repository, RestoreOptions::default()).await.unwrap_err();
+    let error =
+        restore_newest(&restored, &repository, RestoreOptions::default()).await.unwrap_err();
     assert_eq!(error.code(), Code::KeyModeConflict);
     let target = Target { from: "user/".into(), to: "user/".into() };
     let options = RestoreOptions { target, ..RestoreOptions::default() };
-    assert_eq!(bring_back(&restored, &repository, options).await.unwrap().written, 1);
+    assert_eq!(restore_newest(&restored, &repository, options).await.unwrap().written, 1);
     assert_eq!(restored.raw().get("user/1").await.unwrap(), Some("raw".into()));
 }
 
 #[tokio::test]
-async fn other_data_are_left_alone_unless_they_are_to_be_overwritten() {
+async fn restore_keeps_existing_data_unless_overwriting() {
     let (_cluster, client) = cluster(ApiMode::V1).await;
     put_all(&client, &numbered(20, "first")).await;
-    let before = all(&client).await;
+    let before = scan_all(&client).await;
     let dir = tempfile::tempdir().unwrap();
-    let repository = folder(dir.path());
-    make(&client, &repository).await.unwrap();
-    let unchanged = bring_back(&client, &repository, RestoreOptions::default()).await.unwrap();
-    assert_eq!(unchanged, RestoreDone::default());
+    let repository = folder_repository(dir.path());
+    take_backup(&client, &repository).await.unwrap();
+    let unchanged = restore_newest(&client, &repository, RestoreOptions::default()).await.unwrap();
+    assert_eq!(unchanged, RestoreSummary::default());
 
     let other = |key: &str, value: &str| (key.to_owned(), value.to_owned());
     put_all(&client, &[other("a", "new"), other("key/0007", "changed"), other("z", "new")]).await;
-    let changed = all(&client).await;
-    let error = bring_back(&client, &repository, RestoreOptions::default()).await.unwrap_err();
+    let changed = scan_all(&client).await;
+    let error = restore_newest(&client, &repository, RestoreOptions::default()).await.unwrap_err();
     assert_eq!(error.code(), Code::RestoreOccupied, "{error}");
-    assert_eq!(all(&client).await, changed);
+    assert_eq!(scan_all(&client).await, changed);
 
-    let beside = Target { from: "key/000".into(), to: "old/".into() };
-    let options = RestoreOptions { target: beside, ..RestoreOptions::default() };
-    assert_eq!(bring_back(&client, &repository, options).await.unwrap().written, 10);
+    let relocated = Target { from: "key/000".into(), to: "old/".into() };
+    let options = RestoreOptions { target: relocated, ..RestoreOptions::default() };
+    assert_eq!(restore_newest(&client, &repository, options).await.unwrap().written, 10);
     let txn = client.txn().begin().await.unwrap();
     assert_eq!(txn.get("old/7").await.unwrap(), Some("first-7".into()));
     assert_eq!(txn.get("key/0007").await.unwrap(), Some("changed".into()));
 
     let options =
         RestoreOptions { on_conflict: OnConflict::Overwrite, ..RestoreOptions::default() };
-    let done = bring_back(&client, &repository, options).await.unwrap();
-    assert_eq!(done, RestoreDone { written: 1, removed: 12, ..RestoreDone::default() });
-    assert_eq!(all(&client).await, before);
+    let done = restore_newest(&client, &repository, options).await.unwrap();
+    assert_eq!(done, RestoreSummary { written: 1, removed: 12, ..RestoreSummary::default() });
+    assert_eq!(scan_all(&client).await, before);
 }
 
 /// Runs a `tinykv` command, asserts that it succeeds, and returns its stdout.
 pub(crate) fn tinykv(cluster: &Cluster, args: &[&str]) -> String {
-    let (code, out, said) = run(cluster, args, b"");
-    assert_eq!(code, Some(0), "{args:?}: {said}");
+    let (code, out, stderr) = run(cluster, args, b"");
+    assert_eq!(code, Some(0), "{args:?}: {stderr}");
     out
 }
 
@@ -562,21 +579,25 @@ fn command(cluster: &Cluster, args: &[&str]) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_process_is_gone_on_with_by_the_same_command() {
+async fn rerunning_command_resumes_killed_backup() {
     let (from, client) = cluster(ApiMode::V1).await;
     put_all(&client, &numbered(60, "first")).await;
-    until_split(&client).await;
+    wait_for_splits(&client).await;
     let dir = tempfile::tempdir().unwrap();
-    let place = dir.path().join("new/backups");
-    let path = place.to_str().unwrap();
+    let location = dir.path().join("new/backups");
+    let path = location.to_str().unwrap();
     // At one byte per second, the backup reads its first page and then stalls for hours.
     let mut slow = command(&from, &["backup", path, "--rate", "1"]).spawn().unwrap();
-    let notes = || -> Vec<PathBuf> {
-        let files = std::fs::read_dir(place.join("unfinished")).into_iter().flatten();
+    let checkpoints = || -> Vec<PathBuf> {
+        let files = std::fs::read_dir(location.join("unfinished")).into_iter().flatten();
         files.map(|file| file.unwrap().path()).collect()
     };
     // Ignore temporary files. A checkpoint survives the kill only once it has been renamed.
-    while notes().iter().filter(|note| note.extension().is_some_and(|end| end != "tmp")).count() < 2
+    while checkpoints()
+        .iter()
+        .filter(|note| note.extension().is_some_and(|end| end != "tmp"))
+        .count()
+        < 2
     {
         assert_eq!(slow.try_wait().unwrap(), None);
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -588,11 +609,11 @@ async fn a_killed_process_is_gone_on_with_by_the_same_command() {
     let done = tinykv(&from, &["backup", path, "-o", "json"]);
     let done: serde_json::Value = serde_json::from_str(&done).unwrap();
     assert_eq!((&done["keys"], &done["continued"]), (&60.into(), &true.into()));
-    assert_eq!(notes(), [] as [PathBuf; 0]);
+    assert_eq!(checkpoints(), [] as [PathBuf; 0]);
     assert!(tinykv(&from, &["backup", "verify", path]).ends_with(": all whole\n"));
     let (to, restored) = cluster(ApiMode::V1).await;
     let name = done["backup"].as_str().unwrap();
-    let said = tinykv(&to, &["restore", path, "--backup", &name[..8]]);
-    assert_eq!(said, format!("restored {name}: 60 keys written\n"));
-    assert_eq!(all(&restored).await, all(&client).await);
+    let stderr = tinykv(&to, &["restore", path, "--backup", &name[..8]]);
+    assert_eq!(stderr, format!("restored {name}: 60 keys written\n"));
+    assert_eq!(scan_all(&restored).await, scan_all(&client).await);
 }

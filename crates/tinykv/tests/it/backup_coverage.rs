@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use client::{
     Client, Keyspace, KeyspaceState, Security,
-    dial::Way,
+    dial::Dialer,
     wire::{epoch_to_proto, peer_to_proto},
 };
 use proto::{
@@ -24,7 +24,7 @@ use types::{Bytes, KeyRange, Region, key};
 use crate::backup::tinykv;
 
 const VERSIONS: [ApiVersion; 2] = [ApiVersion::V2, ApiVersion::V1];
-const FAMILIES: [&str; 3] = ["default", "lock", "write"];
+const COLUMN_FAMILIES: [&str; 3] = ["default", "lock", "write"];
 const TXN: &str = "txn";
 const HOUR: u64 = 3600;
 
@@ -33,7 +33,7 @@ type Contents = BTreeMap<(&'static str, Bytes), (Bytes, u64)>;
 
 /// A single-store cluster that the test accesses through direct RPCs, bypassing the client's key
 /// handling.
-struct Site {
+struct TestCluster {
     cluster: Cluster,
     client: Client,
     store: TikvClient<Channel>,
@@ -41,13 +41,14 @@ struct Site {
     is_encoded: bool,
 }
 
-impl Site {
-    async fn start(api: ApiMode, is_encoded: bool) -> Site {
+impl TestCluster {
+    async fn start(api: ApiMode, is_encoded: bool) -> TestCluster {
         let cluster = Cluster::builder().api(api).start().await.unwrap();
         let client = cluster.client().await.unwrap();
-        let way = Way::to(&cluster.stores()[0], Duration::from_secs(20), &Security::default());
-        let store = TikvClient::new(way.unwrap().connect().await.unwrap());
-        Site { cluster, client, store, is_encoded }
+        let endpoint =
+            Dialer::to(&cluster.stores()[0], Duration::from_secs(20), &Security::default());
+        let store = TikvClient::new(endpoint.unwrap().connect().await.unwrap());
+        TestCluster { cluster, client, store, is_encoded }
     }
 
     async fn regions(&self) -> Vec<Region> {
@@ -142,7 +143,7 @@ impl Site {
         range: &KeyRange,
         found: &mut Contents,
     ) -> Option<bool> {
-        for family in FAMILIES {
+        for family in COLUMN_FAMILIES {
             let request = pb::RawScanRequest {
                 context: context.clone(),
                 start_key: range.start.clone(),
@@ -229,7 +230,7 @@ async fn create_random_keyspaces(rng: &mut Rng, client: &Client) {
 
 async fn round_trip(seed: u64) {
     let rng = &mut Rng::new(seed);
-    let raw = &FAMILIES[..];
+    let raw = &COLUMN_FAMILIES[..];
     let (api, families) = match seed % 6 {
         0 => (ApiMode::V1, &[TXN][..]),
         1 => (ApiMode::V1, raw),
@@ -237,7 +238,7 @@ async fn round_trip(seed: u64) {
         _ => (ApiMode::V2, &[TXN, TXN, TXN, "default", "lock", "write"][..]),
     };
     let is_encoded = families.contains(&TXN);
-    let mut source = Site::start(api, is_encoded).await;
+    let mut source = TestCluster::start(api, is_encoded).await;
     if api == ApiMode::V2 {
         create_random_keyspaces(rng, &source.client).await;
     }
@@ -259,18 +260,26 @@ async fn round_trip(seed: u64) {
     }
     source.split_at(&(0..rng.u64() % 6).map(|_| random_key(rng)).collect::<Vec<_>>()).await;
     assert!(30 < written.len(), "seed {seed}: the store accepted only {} keys", written.len());
-    assert_eq!(source.contents().await, written, "seed {seed}: source contents differ from the written keys");
+    assert_eq!(
+        source.contents().await,
+        written,
+        "seed {seed}: source contents differ from the written keys"
+    );
 
     tinykv(&source.cluster, &["backup", dir]);
-    let mut restored = Site::start(api, is_encoded).await;
+    let mut restored = TestCluster::start(api, is_encoded).await;
     tinykv(&restored.cluster, &["restore", dir]);
-    assert_eq!(restored.contents().await, written, "seed {seed}: restored contents differ from the written keys");
+    assert_eq!(
+        restored.contents().await,
+        written,
+        "seed {seed}: restored contents differ from the written keys"
+    );
     let keyspaces = source.client.keyspaces().await.unwrap();
     assert_eq!(restored.client.keyspaces().await.unwrap(), keyspaces, "seed {seed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_backup_equals_its_source() {
+async fn restored_backup_equals_source() {
     let seeds = std::env::var("TINYKV_BACKUP_SEEDS").map_or(6, |count| count.parse().unwrap());
     for seed in 0..seeds {
         round_trip(seed).await;

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use backup::{Folder, Progress, Repository, verify};
+use backup::{LocalStorage, Progress, Repository, verify};
 use chaos::process::Process;
 use client::{Client, Options, Pair, TxnClient};
 use runtime::Rng;
@@ -27,7 +27,7 @@ const MONEY: i64 = 100;
 const MOVERS: usize = 4;
 
 /// The startup timeout, which allows for a heavily loaded machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Settings that split regions after a few keys.
 const SETTINGS: [&str; 3] = [
@@ -38,36 +38,36 @@ const SETTINGS: [&str; 3] = [
 
 /// A cluster of real processes: one scheduler, and stores that restart with the same address and
 /// data directory.
-struct Site {
-    folder: PathBuf,
+struct TestCluster {
+    dir: PathBuf,
     first_host: usize,
     _scheduler: Process,
     stores: Vec<Process>,
 }
 
-impl Site {
-    async fn start(folder: &Path, first_host: usize, stores: usize) -> Site {
-        let scheduler = Site::run(folder, first_host, 0, stores).await;
-        let mut site = Site {
-            folder: folder.to_owned(),
+impl TestCluster {
+    async fn start(dir: &Path, first_host: usize, stores: usize) -> TestCluster {
+        let scheduler = TestCluster::run(dir, first_host, 0, stores).await;
+        let mut cluster = TestCluster {
+            dir: dir.to_owned(),
             first_host,
             _scheduler: scheduler,
             stores: Vec::new(),
         };
         for nth in 1..=stores {
-            site.stores.push(Site::run(folder, first_host, nth, stores).await);
+            cluster.stores.push(TestCluster::run(dir, first_host, nth, stores).await);
         }
-        site
+        cluster
     }
 
     /// Starts the scheduler if `nth` is 0, and store number `nth` otherwise.
-    async fn run(folder: &Path, first_host: usize, nth: usize, stores: usize) -> Process {
+    async fn run(dir: &Path, first_host: usize, nth: usize, stores: usize) -> Process {
         let [scheduler, own] = [first_host, first_host + nth].map(own_host);
-        let folder = folder.join(nth.to_string());
-        std::fs::create_dir_all(&folder).unwrap();
+        let dir = dir.join(nth.to_string());
+        std::fs::create_dir_all(&dir).unwrap();
         let scheduler = format!("{scheduler}:2379");
         let [addr, status] = [20160, 20180].map(|port| format!("{own}:{port}"));
-        let mut process = command(TINYKV, &folder);
+        let mut process = command(TINYKV, &dir);
         process.args(["start", "--data", "data"]);
         match nth {
             0 => process.args(["--roles", "scheduler", "--scheduler-addr", &scheduler]),
@@ -77,17 +77,18 @@ impl Site {
         };
         process.args(["--config", &format!("replication.max-replicas={stores}")]);
         process.args(SETTINGS.iter().flat_map(|setting| ["--config", setting]));
-        let ready_file = folder.join("ready.json");
+        let ready_file = dir.join("ready.json");
         process.arg("--ready-file").arg(&ready_file);
-        let mut process = Process::spawn(process, ready_file, folder.join("log")).unwrap();
-        process.ready(PATIENCE).await.unwrap();
+        let mut process = Process::spawn(process, ready_file, dir.join("log")).unwrap();
+        process.ready(START_TIMEOUT).await.unwrap();
         process
     }
 
     /// Kills a store with SIGKILL and restarts it.
     async fn kill_store(&mut self, at: usize) {
         self.stores.remove(at).kill().unwrap();
-        let store = Site::run(&self.folder, self.first_host, 1 + at, 1 + self.stores.len()).await;
+        let store =
+            TestCluster::run(&self.dir, self.first_host, 1 + at, 1 + self.stores.len()).await;
         self.stores.insert(at, store);
     }
 
@@ -100,7 +101,7 @@ impl Site {
     }
 
     fn tinykv(&self, args: &[&str]) -> Command {
-        let mut command = command(TINYKV, &self.folder);
+        let mut command = command(TINYKV, &self.dir);
         command.args(args).args(["-e", &self.endpoint(), "--timeout", "60s"]);
         command
     }
@@ -111,43 +112,43 @@ struct Killer {
     rng: Rng,
     /// The maximum delay between the start of a command and the kill. It adapts to how long the
     /// commands take.
-    span: Duration,
-    of_commands: usize,
-    of_stores: usize,
+    max_delay: Duration,
+    command_kills: usize,
+    store_kills: usize,
 }
 
 impl Killer {
     fn kills(&self) -> usize {
-        self.of_commands + self.of_stores
+        self.command_kills + self.store_kills
     }
 
     /// Runs a command against `cluster`. If it is still running after a random delay, kills either
     /// the command or a store.
-    async fn disturb(&mut self, site: &mut Site, args: &[&str]) {
-        let mut child = site.tinykv(args).spawn().unwrap();
-        let span = u64::try_from(self.span.as_micros()).unwrap();
-        tokio::time::sleep(Duration::from_micros(self.rng.range(0..span))).await;
+    async fn run_with_kill(&mut self, cluster: &mut TestCluster, args: &[&str]) {
+        let mut child = cluster.tinykv(args).spawn().unwrap();
+        let max_delay = u64::try_from(self.max_delay.as_micros()).unwrap();
+        tokio::time::sleep(Duration::from_micros(self.rng.range(0..max_delay))).await;
         if child.try_wait().unwrap().is_some() {
-            self.span = self.span * 3 / 4;
+            self.max_delay = self.max_delay * 3 / 4;
         } else {
-            self.span = self.span * 4 / 3;
+            self.max_delay = self.max_delay * 4 / 3;
             // Switch the target every two kills. Backups and restores alternate, so both see each
             // kind of kill.
             if self.kills() % 4 < 2 {
                 child.kill().unwrap();
-                self.of_commands += usize::from(child.wait().unwrap().code().is_none());
+                self.command_kills += usize::from(child.wait().unwrap().code().is_none());
                 return;
             }
-            let store = self.rng.range(0..site.stores.len() as u64) as usize;
-            site.kill_store(store).await;
-            self.of_stores += 1;
+            let store = self.rng.range(0..cluster.stores.len() as u64) as usize;
+            cluster.kill_store(store).await;
+            self.store_kills += 1;
         }
-        assert_done(args, &child.wait_with_output().unwrap());
+        assert_success(args, &child.wait_with_output().unwrap());
     }
 }
 
 #[track_caller]
-fn assert_done(args: &[&str], output: &Output) {
+fn assert_success(args: &[&str], output: &Output) {
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -166,8 +167,8 @@ async fn move_money(txns: TxnClient, mover: usize) {
         let moved = async {
             let mut txn = txns.begin().await?;
             for (number, change) in [(from, -1), (to, 1)] {
-                let has = txn.get(account(number)).await?.expect("account should exist");
-                txn.put(account(number), (amount(&has) + change).to_string()).await?;
+                let balance = txn.get(account(number)).await?.expect("account should exist");
+                txn.put(account(number), (amount(&balance) + change).to_string()).await?;
             }
             txn.commit().await
         };
@@ -177,16 +178,16 @@ async fn move_money(txns: TxnClient, mover: usize) {
     }
 }
 
-async fn all(client: &Client, at: TimeStamp) -> Vec<Pair> {
+async fn scan_at(client: &Client, at: TimeStamp) -> Vec<Pair> {
     client.txn().snapshot(at).scan(KeyRange::all(), 1000).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_killed_a_backup_is_of_one_moment_and_comes_back_whole() {
+async fn backup_and_restore_stay_consistent_across_kills() {
     let kills = std::env::var("BACKUP_KILLS").map_or(10, |kills| kills.parse().unwrap());
     let dir = tempfile::tempdir().unwrap();
-    let mut from = Site::start(&dir.path().join("from"), 131, 3).await;
-    let mut to = Site::start(&dir.path().join("to"), 141, 1).await;
+    let mut from = TestCluster::start(&dir.path().join("from"), 131, 3).await;
+    let mut to = TestCluster::start(&dir.path().join("to"), 141, 1).await;
     let (client, restored) = (from.client().await, to.client().await);
     let mut opening = client.txn().begin().await.unwrap();
     for number in 0..ACCOUNTS {
@@ -196,44 +197,48 @@ async fn whoever_is_killed_a_backup_is_of_one_moment_and_comes_back_whole() {
     let movers = (0..MOVERS).map(|mover| tokio::spawn(move_money(client.txn(), mover)));
     let movers: Vec<_> = movers.collect();
 
-    let place = dir.path().join("backups");
-    let (path, repository) = (place.to_str().unwrap(), Folder::new(&place));
+    let location = dir.path().join("backups");
+    let (path, repository) = (location.to_str().unwrap(), LocalStorage::new(&location));
     let repository = Repository::new(Arc::new(repository));
     let (backup, restore) = (["backup", path], ["restore", path, "--overwrite", "--yes"]);
     let rng = Rng::from_entropy();
-    let span = Duration::from_millis(500);
-    let mut killer = Killer { rng, span, of_commands: 0, of_stores: 0 };
-    let mut moments = Vec::new();
+    let max_delay = Duration::from_millis(500);
+    let mut killer = Killer { rng, max_delay, command_kills: 0, store_kills: 0 };
+    let mut snapshots = Vec::new();
     while killer.kills() < kills {
-        killer.disturb(&mut from, &backup).await;
+        killer.run_with_kill(&mut from, &backup).await;
         // Every listed backup must be intact, regardless of what was interrupted.
         let names = repository.names().await.unwrap();
         let verified = verify(&repository, &names, &Progress::default()).await.unwrap();
-        assert_eq!(verified.damaged, []);
-        assert_done(&backup, &from.tinykv(&backup).output().unwrap());
+        assert_eq!(verified.corrupt, []);
+        assert_success(&backup, &from.tinykv(&backup).output().unwrap());
 
         // Delete all accounts and add an extra key, so that the restore has to write every key and
         // delete one.
-        let mut gone = restored.txn().begin().await.unwrap();
+        let mut txn = restored.txn().begin().await.unwrap();
         for number in 0..ACCOUNTS {
-            gone.delete(account(number)).await.unwrap();
+            txn.delete(account(number)).await.unwrap();
         }
-        gone.put("later", "and in no backup").await.unwrap();
-        gone.commit().await.unwrap();
-        killer.disturb(&mut to, &restore).await;
-        assert_done(&restore, &to.tinykv(&restore).output().unwrap());
+        txn.put("later", "and in no backup").await.unwrap();
+        txn.commit().await.unwrap();
+        killer.run_with_kill(&mut to, &restore).await;
+        assert_success(&restore, &to.tinykv(&restore).output().unwrap());
         let name = repository.find(None).await.unwrap();
-        let at = repository.manifest(&name).await.unwrap().head.at;
-        let pairs = all(&restored, restored.timestamp().await.unwrap()).await;
-        assert_eq!(pairs, all(&client, at).await, "{name}");
+        let at = repository.manifest(&name).await.unwrap().header.backup_ts;
+        let pairs = scan_at(&restored, restored.timestamp().await.unwrap()).await;
+        assert_eq!(pairs, scan_at(&client, at).await, "{name}");
         assert_eq!(pairs.len(), ACCOUNTS);
         let money: i64 = pairs.iter().map(|pair| amount(&pair.value)).sum();
         assert_eq!(money, MONEY * ACCOUNTS as i64, "{name}");
-        moments.push(pairs);
+        snapshots.push(pairs);
     }
     movers.iter().for_each(|mover| mover.abort());
-    println!("killed {} commands and {} stores", killer.of_commands, killer.of_stores);
-    let count = moments.len();
-    moments.dedup();
-    assert_eq!(moments.len(), count, "consecutive backups should differ, because transfers ran throughout");
+    println!("killed {} commands and {} stores", killer.command_kills, killer.store_kills);
+    let count = snapshots.len();
+    snapshots.dedup();
+    assert_eq!(
+        snapshots.len(),
+        count,
+        "consecutive backups should differ, because transfers ran throughout"
+    );
 }

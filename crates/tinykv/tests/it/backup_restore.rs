@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use backup::{Folder, Progress, Repository, RestoreOptions, prune, restore, verify};
+use backup::{LocalStorage, Progress, Repository, RestoreOptions, prune, restore, verify};
 use client::{Keyspace, Pair, TimeToLive};
 use tinykv::{ApiMode, Cluster};
 
@@ -74,7 +74,7 @@ async fn keyspaces_are_restored_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_partial_backup_restores_into_the_default_keyspace_with_a_warning() {
+async fn partial_backup_restores_default_keyspace_with_warning() {
     let dir = tempfile::tempdir().unwrap();
     for line in include_str!("../../../backup/tests/golden/format-1.txt").lines().skip(1) {
         let (name, hex) = line.split_once(' ').unwrap();
@@ -114,7 +114,7 @@ async fn only_missing_restores_deleted_keys_and_keeps_newer_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_backup_of_a_rebuilt_cluster_does_not_displace_that_of_the_lost_one() {
+async fn rebuilt_cluster_backup_does_not_displace_lost_cluster_backup() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().to_str().unwrap();
     let (lost, client) = cluster(ApiMode::V1).await;
@@ -135,7 +135,7 @@ async fn the_backup_of_a_rebuilt_cluster_does_not_displace_that_of_the_lost_one(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_prune_keeps_a_backup_that_is_being_read() {
+async fn prune_keeps_backup_that_is_being_read() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_str().unwrap().to_owned();
     let (source, client) = cluster(ApiMode::V1).await;
@@ -154,14 +154,14 @@ async fn a_prune_keeps_a_backup_that_is_being_read() {
         }
         Ok(())
     };
-    let repository = Repository::new(Arc::new(Hooked(Folder::new(dir.path()), hook)));
+    let repository = Repository::new(Arc::new(Hooked(LocalStorage::new(dir.path()), hook)));
     let old = &repository.names().await.unwrap()[..1];
     let manifest = repository.manifest(&old[0]).await.unwrap();
     let (_target, client) = cluster(ApiMode::V1).await;
     let (options, progress) = (RestoreOptions::default(), Progress::default());
     let restored = restore(&client, &repository, &manifest, &options, &progress).await.unwrap();
     let verified = verify(&repository, old, &progress).await.unwrap();
-    assert_eq!((restored.written, verified.pieces, verified.damaged), (5, 1, vec![]));
+    assert_eq!((restored.written, verified.chunks, verified.corrupt), (5, 1, vec![]));
     assert!(2 <= prunes.load(Ordering::Relaxed));
     assert_eq!(prune(&repository, Duration::ZERO, &[]).await.unwrap().backups, old);
 }
@@ -209,7 +209,7 @@ fn readable_by_others(path: &Path) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_owner_can_read_data_backups_and_exports() {
+async fn data_backups_and_exports_are_private_to_owner() {
     // Simulate an operator who created the directories in advance as world-readable.
     let dir = tempfile::tempdir().unwrap();
     let [data, backups, export] =

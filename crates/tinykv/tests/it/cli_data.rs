@@ -8,26 +8,26 @@ use std::{
 
 use tinykv::{ApiMode, Cluster};
 
-struct World {
+struct Fixture {
     cluster: Cluster,
     _runtime: tokio::runtime::Runtime,
 }
 
 /// The exit code and output of a command.
-struct Done {
+struct CommandOutput {
     code: Option<i32>,
     stdout: Vec<u8>,
     stderr: String,
 }
 
-impl World {
-    fn start(api: ApiMode) -> World {
+impl Fixture {
+    fn start(api: ApiMode) -> Fixture {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let cluster = runtime.block_on(Cluster::builder().api(api).start()).unwrap();
-        World { cluster, _runtime: runtime }
+        Fixture { cluster, _runtime: runtime }
     }
 
-    fn run_with(&self, stdin: &[u8], args: &[&str]) -> Done {
+    fn run_with(&self, stdin: &[u8], args: &[&str]) -> CommandOutput {
         let mut child = Command::new(env!("CARGO_BIN_EXE_tinykv"))
             .args(args)
             .env("TINYKV_ENDPOINTS", self.cluster.endpoints().join(","))
@@ -40,14 +40,14 @@ impl World {
         // Ignore write errors, because a command that does not read stdin may have exited already.
         let _ = child.stdin.take().unwrap().write_all(stdin);
         let output = child.wait_with_output().unwrap();
-        Done {
+        CommandOutput {
             code: output.status.code(),
             stdout: output.stdout,
             stderr: String::from_utf8(output.stderr).unwrap(),
         }
     }
 
-    fn run(&self, args: &[&str]) -> Done {
+    fn run(&self, args: &[&str]) -> CommandOutput {
         self.run_with(b"", args)
     }
 
@@ -60,81 +60,86 @@ impl World {
 }
 
 #[test]
-fn what_is_put_is_got() {
-    let world = World::start(ApiMode::V1);
-    assert_eq!(world.ok(&["put", "hello", "world"]), "");
-    assert_eq!(world.ok(&["get", "hello"]), "world\n");
+fn put_get_scan_and_delete_round_trip() {
+    let fixture = Fixture::start(ApiMode::V1);
+    assert_eq!(fixture.ok(&["put", "hello", "world"]), "");
+    assert_eq!(fixture.ok(&["get", "hello"]), "world\n");
     assert_eq!(
-        world.ok(&["get", "0x68656c6c6f", "-o", "json"]),
+        fixture.ok(&["get", "0x68656c6c6f", "-o", "json"]),
         "{\"key\":\"hello\",\"value\":\"world\"}\n"
     );
     let every_byte: Vec<u8> = (0..=255).collect();
-    assert_eq!(world.run_with(&every_byte, &["put", "\\x00\\xff", "-"]).code, Some(0));
-    assert_eq!(world.run(&["get", "\\x00\\xff"]).stdout, [&every_byte[..], b"\n"].concat());
-    world.ok(&["put", "empty", ""]);
-    assert_eq!(world.ok(&["get", "empty"]), "\n");
-    assert_eq!(world.ok(&["scan", "--keys-only", "-o", "plain"]), "\\x00\\xff\nempty\nhello\n");
-    assert_eq!(world.ok(&["scan", "e", "h", "--limit", "5"]), "KEY    VALUE\nempty\n");
-    assert_eq!(world.ok(&["scan", "--prefix", "h", "--reverse"]), "KEY    VALUE\nhello  world\n");
-    world.ok(&["delete", "hello"]);
-    let missing = world.run(&["get", "hello"]);
+    assert_eq!(fixture.run_with(&every_byte, &["put", "\\x00\\xff", "-"]).code, Some(0));
+    assert_eq!(fixture.run(&["get", "\\x00\\xff"]).stdout, [&every_byte[..], b"\n"].concat());
+    fixture.ok(&["put", "empty", ""]);
+    assert_eq!(fixture.ok(&["get", "empty"]), "\n");
+    assert_eq!(fixture.ok(&["scan", "--keys-only", "-o", "plain"]), "\\x00\\xff\nempty\nhello\n");
+    assert_eq!(fixture.ok(&["scan", "e", "h", "--limit", "5"]), "KEY    VALUE\nempty\n");
+    assert_eq!(fixture.ok(&["scan", "--prefix", "h", "--reverse"]), "KEY    VALUE\nhello  world\n");
+    fixture.ok(&["delete", "hello"]);
+    let missing = fixture.run(&["get", "hello"]);
     assert_eq!((missing.code, missing.stdout.len()), (Some(5), 0));
     assert!(
         missing.stderr.starts_with("error[TK4001]: key not found: hello\n"),
         "{}",
         missing.stderr
     );
-    world.ok(&["put", "hello", "elsewhere", "--cf", "write"]);
-    assert_eq!(world.run(&["get", "hello"]).code, Some(5), "column families should be independent");
+    fixture.ok(&["put", "hello", "elsewhere", "--cf", "write"]);
+    assert_eq!(
+        fixture.run(&["get", "hello"]).code,
+        Some(5),
+        "column families should be independent"
+    );
 }
 
 #[test]
-fn a_lost_comparison_is_exit_code_6() {
-    let world = World::start(ApiMode::V1);
-    world.ok(&["cas", "--absent", "k", "1"]);
-    world.ok(&["cas", "k", "1", "2"]);
-    let lost = world.run(&["cas", "k", "1", "3", "-o", "json"]);
+fn failed_cas_exits_with_code_6() {
+    let fixture = Fixture::start(ApiMode::V1);
+    fixture.ok(&["cas", "--absent", "k", "1"]);
+    fixture.ok(&["cas", "k", "1", "2"]);
+    let lost = fixture.run(&["cas", "k", "1", "3", "-o", "json"]);
     assert_eq!(lost.code, Some(6));
     assert_eq!(lost.stdout, b"{\"previous\":\"2\",\"swapped\":false}\n");
     assert!(!lost.stderr.contains("\"2\""), "errors must not show values: {}", lost.stderr);
-    assert_eq!(world.ok(&["get", "k"]), "2\n");
+    assert_eq!(fixture.ok(&["get", "k"]), "2\n");
     // Negative numbers must be parsed as values, not as flags.
-    world.ok(&["cas", "k", "2", "-3"]);
-    world.ok(&["cas", "k", "-3", "-0.5"]);
-    assert_eq!(world.ok(&["get", "k"]), "-0.5\n");
-    world.ok(&["put", "k", "-1"]);
-    assert_eq!(world.ok(&["get", "k"]), "-1\n");
+    fixture.ok(&["cas", "k", "2", "-3"]);
+    fixture.ok(&["cas", "k", "-3", "-0.5"]);
+    assert_eq!(fixture.ok(&["get", "k"]), "-0.5\n");
+    fixture.ok(&["put", "k", "-1"]);
+    assert_eq!(fixture.ok(&["get", "k"]), "-1\n");
 }
 
 #[test]
-fn long_scans_come_in_pages_without_gaps() {
-    let world = World::start(ApiMode::V2);
+fn paged_scan_returns_all_keys() {
+    let fixture = Fixture::start(ApiMode::V2);
     let script: String = (0..2500).map(|i| format!("put k{i:04} {i}\n")).collect();
-    let done = world.run_with(script.as_bytes(), &["shell"]);
+    let done = fixture.run_with(script.as_bytes(), &["shell"]);
     assert_eq!((done.code, done.stderr.as_str()), (Some(0), ""));
-    let forward = world.ok(&["scan", "-o", "plain"]);
+    let forward = fixture.ok(&["scan", "-o", "plain"]);
     let expected: String = (0..2500).map(|i| format!("k{i:04}\t{i}\n")).collect();
     assert_eq!(forward, expected);
-    let reverse = world.ok(&["scan", "-o", "plain", "--reverse", "--limit", "2000", "--keys-only"]);
+    let reverse =
+        fixture.ok(&["scan", "-o", "plain", "--reverse", "--limit", "2000", "--keys-only"]);
     assert_eq!(reverse.lines().count(), 2000);
     assert_eq!((reverse.lines().next(), reverse.lines().last()), (Some("k2499"), Some("k0500")));
 }
 
 #[test]
-fn scripts_stop_at_the_first_error_unless_told_to_go_on() {
-    let world = World::start(ApiMode::V2);
+fn script_stops_at_first_error_unless_keep_going() {
+    let fixture = Fixture::start(ApiMode::V2);
     let script = b"# a comment\nput a '1 2'\nget nope\nget a\n";
-    let done = world.run_with(script, &["shell"]);
+    let done = fixture.run_with(script, &["shell"]);
     assert_eq!((done.code, &done.stdout[..]), (Some(5), &b""[..]));
     assert!(
         done.stderr.starts_with("error[TK4001]: line 3: key not found: nope\n"),
         "{}",
         done.stderr
     );
-    let done = world.run_with(script, &["shell", "--keep-going"]);
+    let done = fixture.run_with(script, &["shell", "--keep-going"]);
     assert_eq!((done.code, &done.stdout[..]), (Some(5), &b"1 2\n"[..]));
     let script = b"put t v ttl 100s\nttl t\nttl a\n\\out json\nttl a\n\\q\nget nope\n";
-    let done = world.run_with(script, &["shell"]);
+    let done = fixture.run_with(script, &["shell"]);
     assert_eq!(
         String::from_utf8(done.stdout).unwrap(),
         "100 s\nnever expires\n{\"key\":\"a\",\"ttl_seconds\":null}\n"
@@ -143,71 +148,74 @@ fn scripts_stop_at_the_first_error_unless_told_to_go_on() {
 }
 
 #[test]
-fn a_value_comes_bare_and_many_keys_go_at_once() {
+fn bare_get_and_range_deletes_work_in_both_modes() {
     for mode in ["--raw", "--txn"] {
-        let world = World::start(ApiMode::V2);
+        let fixture = Fixture::start(ApiMode::V2);
         let every_byte: Vec<u8> = (0..=255).collect();
-        assert_eq!(world.run_with(&every_byte, &["put", "b", "-", mode]).code, Some(0));
-        assert_eq!(world.run(&["get", "b", "--bare", mode]).stdout, every_byte);
+        assert_eq!(fixture.run_with(&every_byte, &["put", "b", "-", mode]).code, Some(0));
+        assert_eq!(fixture.run(&["get", "b", "--bare", mode]).stdout, every_byte);
         for key in ["a/1", "a/2", "a0", "c"] {
-            world.ok(&["put", key, "x", mode]);
+            fixture.ok(&["put", key, "x", mode]);
         }
-        let unasked = world.run(&["delete", "--prefix", "a/", mode]);
-        assert_eq!(unasked.code, Some(7), "{}", unasked.stderr);
-        assert!(unasked.stderr.contains("--yes is required"), "{}", unasked.stderr);
-        let keys = || world.ok(&["scan", "--keys-only", "-o", "plain", mode]);
+        let unconfirmed = fixture.run(&["delete", "--prefix", "a/", mode]);
+        assert_eq!(unconfirmed.code, Some(7), "{}", unconfirmed.stderr);
+        assert!(unconfirmed.stderr.contains("--yes is required"), "{}", unconfirmed.stderr);
+        let keys = || fixture.ok(&["scan", "--keys-only", "-o", "plain", mode]);
         assert_eq!(keys(), "a/1\na/2\na0\nb\nc\n");
-        world.ok(&["delete", "--prefix", "a/", "--yes", mode]);
+        fixture.ok(&["delete", "--prefix", "a/", "--yes", mode]);
         assert_eq!(keys(), "a0\nb\nc\n");
-        world.ok(&["delete-range", "a0", "c", "--yes", mode]);
+        fixture.ok(&["delete-range", "a0", "c", "--yes", mode]);
         assert_eq!(keys(), "c\n");
-        world.ok(&["delete-range", "", "", "--yes", mode]);
+        fixture.ok(&["delete-range", "", "", "--yes", mode]);
         assert_eq!(keys(), "");
     }
 }
 
 #[test]
-fn stores_regions_and_operators_need_no_curl() {
-    let world = World::start(ApiMode::V1);
-    world.ok(&["put", "a", "1"]);
+fn admin_commands_manage_stores_regions_and_operators() {
+    let fixture = Fixture::start(ApiMode::V1);
+    fixture.ok(&["put", "a", "1"]);
     let stores: serde_json::Value =
-        serde_json::from_str(&world.ok(&["stores", "-o", "json"])).unwrap();
+        serde_json::from_str(&fixture.ok(&["stores", "-o", "json"])).unwrap();
     let store = stores["id"].to_string();
-    let refused = world.run(&["stores", "remove", &store]);
-    assert_eq!(refused.code, Some(7));
-    assert!(refused.stderr.starts_with(&format!("error[TK3009]: store {store} can't leave")));
+    let rejected = fixture.run(&["stores", "remove", &store]);
+    assert_eq!(rejected.code, Some(7));
+    assert!(rejected.stderr.starts_with(&format!("error[TK3009]: store {store} can't leave")));
 
-    let regions = || world.ok(&["regions", "-o", "plain"]);
+    let regions = || fixture.ok(&["regions", "-o", "plain"]);
     let (region, rest) =
         regions().split_once('\t').map(|(a, b)| (a.to_owned(), b.to_owned())).unwrap();
     assert_eq!(rest, format!("-∞\t∞\t{store}\t{store}\tserves\n"));
-    assert_eq!(world.ok(&["operators"]), "");
-    assert_eq!(world.ok(&["operators", "split", &region, "m\\xff"]), "The operator is created.\n");
+    assert_eq!(fixture.ok(&["operators"]), "");
+    assert_eq!(
+        fixture.ok(&["operators", "split", &region, "m\\xff"]),
+        "The operator is created.\n"
+    );
     assert!((0..600).any(|_| regions().lines().count() == 2), "the region did not split");
-    let upper = world.ok(&["regions", "z", "-o", "plain"]);
+    let upper = fixture.ok(&["regions", "z", "-o", "plain"]);
     assert!(upper.contains("\tm\\xff\t∞\t"), "{upper}");
-    assert_eq!(world.ok(&["regions", "--check", "down-peer"]), "");
+    assert_eq!(fixture.ok(&["regions", "--check", "down-peer"]), "");
 
-    for (command, lists) in [
+    for (command, list_command) in [
         (["stores", "remove", "99"], "`tinykv stores`"),
         (["operators", "show", "99"], "`tinykv regions`"),
         (["scheduler", "remove", "99"], "`tinykv scheduler members`"),
     ] {
-        let said = world.run(&command).stderr;
-        assert!(said.contains(&format!("try    run {lists} to list")), "{said}");
+        let text = fixture.run(&command).stderr;
+        assert!(text.contains(&format!("try    run {list_command} to list")), "{text}");
     }
 
-    world.ok(&["stores", "remove", &store, "--force", "--quiet"]);
-    let status = world.run(&["status"]);
-    let said = String::from_utf8(status.stdout).unwrap();
-    assert!(said.contains(&format!("! store {store} can't leave: its regions (2)")), "{said}");
+    fixture.ok(&["stores", "remove", &store, "--force", "--quiet"]);
+    let status = fixture.run(&["status"]);
+    let text = String::from_utf8(status.stdout).unwrap();
+    assert!(text.contains(&format!("! store {store} can't leave: its regions (2)")), "{text}");
     assert_eq!(status.code, Some(8));
 }
 
 #[test]
-fn the_doctor_looks_at_machine_and_cluster() {
-    let world = World::start(ApiMode::V1);
-    let done = world.run(&["doctor", "-o", "json"]);
+fn doctor_checks_machine_and_cluster() {
+    let fixture = Fixture::start(ApiMode::V1);
+    let done = fixture.run(&["doctor", "-o", "json"]);
     let findings: Vec<serde_json::Value> = String::from_utf8(done.stdout)
         .unwrap()
         .lines()
@@ -217,21 +225,21 @@ fn the_doctor_looks_at_machine_and_cluster() {
         assert!(findings.iter().any(|finding| finding["check"] == check), "{check}");
     }
     // The findings depend on the test machine, so only check that the exit code matches them.
-    let is_well = findings.iter().all(|finding| finding["good"] == true);
-    assert_eq!(done.code, Some(if is_well { 0 } else { 8 }));
+    let all_passed = findings.iter().all(|finding| finding["good"] == true);
+    assert_eq!(done.code, Some(if all_passed { 0 } else { 8 }));
 }
 
 #[test]
-fn status_has_what_scripts_read() {
-    let world = World::start(ApiMode::V2);
+fn status_reports_healthy_cluster_as_json_and_text() {
+    let fixture = Fixture::start(ApiMode::V2);
     let status: serde_json::Value =
-        serde_json::from_str(&world.ok(&["status", "-o", "json"])).unwrap();
+        serde_json::from_str(&fixture.ok(&["status", "-o", "json"])).unwrap();
     assert_eq!(status["healthy"], true, "{status}");
     assert_eq!(status["api_mode"], "v2");
     assert!(status["cluster_id"].as_u64().unwrap() > 0);
     assert_eq!(
         status["stores"][0]["address"].as_str(),
-        world.cluster.stores().first().map(String::as_str)
+        fixture.cluster.stores().first().map(String::as_str)
     );
     assert_eq!(status["stores"][0]["state"], "up");
     assert_eq!(status["regions"]["count"], 5);
@@ -239,16 +247,16 @@ fn status_has_what_scripts_read() {
         (&status["regions"]["leaderless"], &status["regions"]["under_replicated"]),
         (&0.into(), &0.into())
     );
-    let text = world.ok(&["status"]);
+    let text = fixture.ok(&["status"]);
     assert!(text.contains(" · 1 store · 5 regions · healthy\nSTORE  ADDRESS"), "{text}");
 }
 
 #[test]
-fn a_shell_works_in_transactions() {
-    let world = World::start(ApiMode::V1);
+fn shell_supports_transactions() {
+    let fixture = Fixture::start(ApiMode::V1);
     let script = "begin\nput a 1\nput b 2\nget a\nscan\ncommit\n\\txn\nscan\n\
         begin pessimistic\ndelete a\nrollback\nput c 3\nscan\n";
-    let done = world.run_with(script.as_bytes(), &["shell", "-o", "plain"]);
+    let done = fixture.run_with(script.as_bytes(), &["shell", "-o", "plain"]);
     assert_eq!((done.code, done.stderr.as_str()), (Some(0), ""));
     let printed = String::from_utf8(done.stdout).unwrap();
     insta::assert_snapshot!(printed, @r"
@@ -262,10 +270,10 @@ fn a_shell_works_in_transactions() {
     c	3
     ");
     // The cluster's key mode is now transactional, and commands detect that without `--txn`.
-    assert_eq!(world.ok(&["get", "c"]), "3\n");
-    world.ok(&["put", "d", "4"]);
-    assert_eq!(world.ok(&["get", "d", "--txn"]), "4\n");
+    assert_eq!(fixture.ok(&["get", "c"]), "3\n");
+    fixture.ok(&["put", "d", "4"]);
+    assert_eq!(fixture.ok(&["get", "d", "--txn"]), "4\n");
     for (script, code) in [("commit\n", 2), ("begin\nbegin\n", 2), ("cas a 1 2\n", 7)] {
-        assert_eq!(world.run_with(script.as_bytes(), &["shell"]).code, Some(code), "{script}");
+        assert_eq!(fixture.run_with(script.as_bytes(), &["shell"]).code, Some(code), "{script}");
     }
 }

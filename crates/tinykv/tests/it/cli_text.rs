@@ -5,7 +5,7 @@
 use std::process::{Command, Output, Stdio};
 
 /// An address with no listener. The port is privileged and unused.
-const NOBODY: &str = "127.0.0.1:1";
+const CLOSED_ADDR: &str = "127.0.0.1:1";
 
 fn tinykv(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_tinykv"))
@@ -28,8 +28,8 @@ fn failure(args: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn an_unreachable_cluster_is_exit_code_4_with_a_reason_for_each_address() {
-    let (code, stderr) = failure(&["get", "hello", "-e", &format!("{NOBODY},localhost:1")]);
+fn unreachable_cluster_exits_4_and_lists_each_address() {
+    let (code, stderr) = failure(&["get", "hello", "-e", &format!("{CLOSED_ADDR},localhost:1")]);
     assert_eq!(code, Some(4));
     insta::assert_snapshot!(stderr, @r"
     error[TK2001]: no scheduler answered: 127.0.0.1:1 refused, localhost:1 refused
@@ -44,15 +44,16 @@ fn an_unreachable_cluster_is_exit_code_4_with_a_reason_for_each_address() {
         &["status"],
         &["shell"],
     ] {
-        assert_eq!(failure(&[command, &["-e", NOBODY]].concat()).0, Some(4), "{command:?}");
+        assert_eq!(failure(&[command, &["-e", CLOSED_ADDR]].concat()).0, Some(4), "{command:?}");
     }
 }
 
 #[test]
-fn programs_get_the_same_as_one_object_on_stderr() {
-    let (code, stderr) = failure(&["get", "hello", "-e", NOBODY, "-o", "json"]);
+fn json_error_is_one_object_on_stderr() {
+    let (code, stderr) = failure(&["get", "hello", "-e", CLOSED_ADDR, "-o", "json"]);
     assert_eq!(code, Some(4));
-    let json: serde_json::Value = serde_json::from_str(&stderr).expect("stderr should be a single JSON object");
+    let json: serde_json::Value =
+        serde_json::from_str(&stderr).expect("stderr should be a single JSON object");
     assert_eq!(json["error"]["code"], "TK2001");
     assert_eq!(json["error"]["retryable"], true);
     for field in ["message", "cause", "try"] {
@@ -61,7 +62,7 @@ fn programs_get_the_same_as_one_object_on_stderr() {
 }
 
 #[test]
-fn senseless_command_lines_are_exit_code_2() {
+fn invalid_arguments_exit_with_code_2() {
     for args in [
         &["get"][..],
         &["get", "0xzz"],
@@ -84,7 +85,7 @@ fn senseless_command_lines_are_exit_code_2() {
 }
 
 #[test]
-fn tls_without_certificates_is_exit_code_7() {
+fn https_without_certificates_exits_with_code_7() {
     let (code, stderr) = failure(&["get", "a", "-e", "https://localhost:1"]);
     assert_eq!(code, Some(7));
     assert!(stderr.starts_with("error[TK2011]: "), "{stderr}");
@@ -92,14 +93,14 @@ fn tls_without_certificates_is_exit_code_7() {
 
 #[test]
 fn colours_can_be_forced() {
-    let output = tinykv(&["get", "a", "-e", NOBODY, "--color", "always"]);
+    let output = tinykv(&["get", "a", "-e", CLOSED_ADDR, "--color", "always"]);
     assert!(
         String::from_utf8_lossy(&output.stderr).starts_with("\u{1b}[1;31merror[TK2001]\u{1b}[0m: ")
     );
 }
 
 #[test]
-fn advice_is_about_what_went_wrong() {
+fn remedies_match_the_failure() {
     let dir = tempfile::tempdir().unwrap();
     let [file, missing] =
         ["file", "missing"].map(|name| dir.path().join(name).display().to_string());
@@ -110,8 +111,8 @@ fn advice_is_about_what_went_wrong() {
         (&["backup", "list", &missing], "check the path"),
         (&["backup", "list", "s3://"], "check the bucket"),
     ] {
-        let (_, said) = failure(command);
-        assert!(said.contains(&format!("try    {advice}")), "{said}");
+        let (_, stderr) = failure(command);
+        assert!(stderr.contains(&format!("try    {advice}")), "{stderr}");
     }
     let doctor = String::from_utf8(tinykv(&["doctor", "--config-file", &file]).stdout).unwrap();
     assert!(doctor.contains("config check") && !doctor.contains("cluster"), "{doctor}");

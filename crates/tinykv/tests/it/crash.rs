@@ -1,7 +1,7 @@
 //! Kills and pauses a tinykv process while 8 clients write to it. Every acknowledged write must
 //! survive.
 //!
-//! `cargo xtask ci` runs the same scenarios against the release build (docs/TESTING.md).
+//! `cargo xtask ci` runs the same scenarios against the release build (docs/internals/testing.md).
 #![cfg(feature = "cli")]
 
 use chaos::{
@@ -12,7 +12,8 @@ use chaos::{
 use tempfile::TempDir;
 
 async fn run(scenario: Scenario, rounds: u32, settings: &[&str]) -> (TempDir, Report) {
-    let dir = TempDir::with_prefix("tinykv-crash-").expect("failed to create a temporary directory");
+    let dir =
+        TempDir::with_prefix("tinykv-crash-").expect("failed to create a temporary directory");
     let options = Options {
         binary: env!("CARGO_BIN_EXE_tinykv").into(),
         dir: dir.path().to_owned(),
@@ -32,14 +33,14 @@ fn assert_passed(dir: TempDir, report: &Report) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twenty_kills_under_load_lose_no_acknowledged_write() {
+async fn acknowledged_writes_survive_kills_under_load() {
     let (dir, report) = run(Scenario::Kill, 20, &[]).await;
     assert_passed(dir, &report);
     assert!(0 < report.nemeses["kill-during-startup"] && 0 < report.nemeses["kill-under-load"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_paused_process_resumes_without_a_wrong_response() {
+async fn paused_process_resumes_with_correct_responses() {
     let (dir, report) = run(Scenario::Pause, 4, &[]).await;
     assert_passed(dir, &report);
 }
@@ -47,7 +48,7 @@ async fn a_paused_process_resumes_without_a_wrong_response() {
 /// Tests the harness itself. The in-memory engine loses all writes when it is killed, and the
 /// harness must detect that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_harness_reports_lost_writes() {
+async fn harness_detects_lost_writes() {
     let (_dir, report) = run(Scenario::Kill, 2, &["storage.engine=memory"]).await;
     assert!(0 < report.lost && !report.passed(), "{}", report.to_text());
 }

@@ -1,5 +1,5 @@
-//! Tests TLS through the command line: the setup commands in docs/OPERATIONS.md, the errors for
-//! incomplete TLS settings, and the rolling migration from plaintext to TLS.
+//! Tests TLS through the command line: the setup commands in docs/operating/security.md, the errors
+//! for incomplete TLS settings, and the rolling migration from plaintext to TLS.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 use std::{path::Path, thread};
@@ -9,16 +9,16 @@ use tokio::sync::watch;
 use types::{Code, KeyRange, PeerRole};
 
 use crate::{
-    processes::{FREE, Running, TINYKV, block_on, output},
-    schedulers::{count, own_host},
+    processes::{EPHEMERAL_PORTS, Running, TINYKV, block_on, output},
+    schedulers::{own_host, run_counter},
 };
 
 #[test]
-fn certificates_a_cluster_and_a_client_are_a_few_commands() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
+fn issued_certificates_enforce_tls_and_roles() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
     let ok = |args: &[&str]| {
-        let (code, stdout, stderr) = output(TINYKV, folder, args);
+        let (code, stdout, stderr) = output(TINYKV, dir, args);
         assert_eq!(code, 0, "{args:?}: {stderr}");
         let note = "note: roles are not enforced unless every node sets security.roles-path";
         let lines: Vec<bool> = stderr.lines().map(|line| line.starts_with(note)).collect();
@@ -33,7 +33,7 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     ok(&[&issue[..], &["look", "--role", "read"]].concat());
     ok(&[&issue[..], &["ops", "--role", "admin"]].concat());
     let no_prefix = [&issue[..], &["some", "--role", "read", "--prefix", ""]].concat();
-    let (code, _, stderr) = output(TINYKV, folder, &no_prefix);
+    let (code, _, stderr) = output(TINYKV, dir, &no_prefix);
     assert_eq!(code, 2);
     assert!(stderr.contains("--prefix must not be empty"), "{stderr}");
 
@@ -44,15 +44,15 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     let start = files("node");
     let mut start: Vec<&str> = start.iter().map(String::as_str).collect();
     start.extend(["dev", "--memory", "--config", "security.roles-path=tls/roles.toml"]);
-    start.extend(FREE);
-    let (_cluster, ready) = Running::start(TINYKV, folder, &start);
+    start.extend(EPHEMERAL_PORTS);
+    let (_cluster, ready) = Running::start(TINYKV, dir, &start);
     let endpoint = ready["scheduler"].as_str().unwrap();
 
     let run = |name: &str, args: &[&str]| {
         let files = files(name);
         let files = files.iter().map(String::as_str);
         let args: Vec<&str> = args.iter().copied().chain(["-e", endpoint]).chain(files).collect();
-        output(TINYKV, folder, &args)
+        output(TINYKV, dir, &args)
     };
     assert_eq!(run("app", &["put", "hello", "world"]).0, 0);
     assert_eq!(run("look", &["get", "hello"]), (0, "world\n".to_owned(), String::new()));
@@ -72,11 +72,11 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
     let name = "change feed/1?";
     block_on(async {
         let [ca, cert, key] =
-            ["ca", "app", "app-key"].map(|file| folder.join(format!("tls/{file}.pem")));
+            ["ca", "app", "app-key"].map(|file| dir.join(format!("tls/{file}.pem")));
         let security = Security::open(CertificateFiles { ca, cert, key }).unwrap();
         let client = Client::with_security([endpoint], Options::default(), security).await.unwrap();
         let (at, ttl) = (client.timestamp().await.unwrap(), std::time::Duration::from_secs(7200));
-        assert!(client.txn().hold_versions(name, at, ttl).await.unwrap());
+        assert!(client.txn().set_service_safe_point(name, at, ttl).await.unwrap());
     });
     let status = run("look", &["status"]).1;
     assert!(status.contains(name) && status.contains("tinykv barriers remove NAME"), "{status}");
@@ -88,29 +88,33 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
 
     let (code, _, stderr) = run("look", &["put", "hello", "you"]);
     assert_eq!(code, 7);
-    let refused = "error[TK2013]: this needs the role write, and look has read\n";
-    assert!(stderr.starts_with(refused), "{stderr}");
+    let rejected = "error[TK2013]: this needs the role write, and look has read\n";
+    assert!(stderr.starts_with(rejected), "{stderr}");
     let (code, _, stderr) = run("app", &["stores", "forget"]);
     assert_eq!(code, 7);
     assert!(stderr.starts_with("error[TK2013]: this needs the role admin"), "{stderr}");
 
     // Connect without TLS, with only the CA, and with only a certificate.
-    let (code, _, stderr) = output(TINYKV, folder, &["get", "hello", "-e", endpoint]);
+    let (code, _, stderr) = output(TINYKV, dir, &["get", "hello", "-e", endpoint]);
     assert_eq!(code, 7);
     let plain = format!(
-        "error[TK2011]: no scheduler answered: {endpoint} takes TLS only, and this request is plain text\n"
+        "error[TK2011]: no scheduler answered: {endpoint} takes TLS only, and this request is \
+         plain text\n"
     );
     assert!(stderr.starts_with(&plain), "{stderr}");
     let (code, _, stderr) =
-        output(TINYKV, folder, &["get", "hello", "-e", endpoint, "--ca", "tls/ca.pem"]);
+        output(TINYKV, dir, &["get", "hello", "-e", endpoint, "--ca", "tls/ca.pem"]);
     assert_eq!(code, 7);
-    assert!(stderr.contains("server requires a client certificate, but none was provided"), "{stderr}");
+    assert!(
+        stderr.contains("server requires a client certificate, but none was provided"),
+        "{stderr}"
+    );
     let (code, _, stderr) =
-        output(TINYKV, folder, &["get", "hello", "-e", endpoint, "--cert", "tls/app.pem"]);
+        output(TINYKV, dir, &["get", "hello", "-e", endpoint, "--cert", "tls/app.pem"]);
     assert_eq!(code, 3);
     assert!(stderr.starts_with("error[TK1032]: "), "{stderr}");
     // The TLS settings can also come from environment variables.
-    let mut command = crate::processes::command(TINYKV, folder);
+    let mut command = crate::processes::command(TINYKV, dir);
     command.args(["get", "hello", "-e", &format!("https://{endpoint}")]);
     command.env("TINYKV_SECURITY__CA_PATH", "tls/ca.pem");
     command.env("TINYKV_SECURITY__CERT_PATH", "tls/look.pem");
@@ -119,17 +123,17 @@ fn certificates_a_cluster_and_a_client_are_a_few_commands() {
 }
 
 #[test]
-fn the_log_status_and_doctor_warn_about_expiry_and_missing_roles() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
-    let run = |line: &str| output(TINYKV, folder, &line.split(' ').collect::<Vec<_>>());
+fn log_status_and_doctor_warn_about_expiry_and_roles() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let run = |line: &str| output(TINYKV, dir, &line.split(' ').collect::<Vec<_>>());
     assert_eq!(run("cert ca --dir . --days 20").0, 0);
     let (_, _, stderr) = run("cert issue --dir . --name node --role peer --days 1");
     assert!(stderr.contains("warning: CA certificate"), "{stderr}");
     assert_eq!(run("cert issue --dir . --name app --role read --days 10").0, 0);
     let start = "dev --memory --ca ca.pem --cert node.pem --key node-key.pem --config log.file=log";
-    let start: Vec<&str> = start.split(' ').chain(FREE).collect();
-    let (_cluster, ready) = Running::start(TINYKV, folder, &start);
+    let start: Vec<&str> = start.split(' ').chain(EPHEMERAL_PORTS).collect();
+    let (_cluster, ready) = Running::start(TINYKV, dir, &start);
     let app = "--ca ca.pem --cert app.pem --key app-key.pem";
     let connect = format!("{app} -e {}", ready["scheduler"].as_str().unwrap());
 
@@ -151,7 +155,7 @@ fn the_log_status_and_doctor_warn_about_expiry_and_missing_roles() {
     let wait_for_log = |part: &str| {
         block_on(async {
             let logged = async {
-                while !std::fs::read_to_string(folder.join("log"))
+                while !std::fs::read_to_string(dir.join("log"))
                     .unwrap()
                     .replace('\\', "")
                     .contains(part)
@@ -167,7 +171,8 @@ fn the_log_status_and_doctor_warn_about_expiry_and_missing_roles() {
     // The node must refuse to reload a client certificate in place of its node certificate.
     assert_eq!(run("cert issue --dir . --name node --role read").0, 0);
     wait_for_log(
-        "keeping the previous contents of the files: node.pem: the new certificate is for another purpose",
+        "keeping the previous contents of the files: node.pem: the new certificate is for another \
+         purpose",
     );
     assert!(run(&format!("status {connect}")).1.contains(expected[0]));
 }
@@ -176,7 +181,7 @@ const NODES: usize = 3;
 
 /// Three nodes with fixed addresses. Each runs a scheduler member and a store.
 struct Nodes<'a> {
-    folder: &'a Path,
+    dir: &'a Path,
     schedulers: Vec<String>,
 }
 
@@ -186,43 +191,43 @@ impl Nodes<'_> {
     }
 
     fn run(&self, node: usize, more: &[&str]) -> Running {
-        let folder = self.folder.join(format!("node-{node}"));
-        std::fs::create_dir_all(&folder).unwrap();
+        let dir = self.dir.join(format!("node-{node}"));
+        std::fs::create_dir_all(&dir).unwrap();
         let [store, status] = [20160, 20180].map(|port| format!("{}:{port}", Nodes::host(node)));
         let (scheduler, all) = (&self.schedulers[node], self.schedulers.join(","));
         let mut args = vec!["start", "--data", "data", "--addr", &store, "--status-addr", &status];
         args.extend(["--scheduler-addr", scheduler, "--initial-cluster", &all]);
         args.extend(["--config", "storage.api=v2"]);
         args.extend(more);
-        Running::start(TINYKV, &folder, &args).0
+        Running::start(TINYKV, &dir, &args).0
     }
 }
 
 /// Waits until the scheduler and all regions have three voters, so that the cluster tolerates the
 /// loss of one node.
 async fn until_replicated(client: &Client) {
-    let is_whole = |region: &client::RegionInfo| {
+    let is_replicated = |region: &client::RegionInfo| {
         let voters = region.region.peers.iter().filter(|peer| peer.role == PeerRole::Voter);
         voters.count() == NODES
     };
-    while !client.learning_members().await.unwrap().is_empty()
-        || !client.regions(KeyRange::all(), 100).await.unwrap().iter().all(is_whole)
+    while !client.learner_members().await.unwrap().is_empty()
+        || !client.regions(KeyRange::all(), 100).await.unwrap().iter().all(is_replicated)
     {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
 }
 
 #[test]
-fn a_cluster_moves_from_plain_text_to_tls_node_by_node_and_no_request_fails() {
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
+fn rolling_migration_to_tls_fails_no_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
     let hosts: Vec<String> = (0..NODES).map(Nodes::host).collect();
     let mut issue = vec!["cert", "issue", "--dir", "tls", "--name", "node", "--role", "peer"];
     issue.extend(hosts.iter().flat_map(|host| ["--host", host]));
     for args in [&["cert", "ca", "--dir", "tls"][..], &issue] {
-        assert_eq!(output(TINYKV, folder, args).0, 0);
+        assert_eq!(output(TINYKV, dir, args).0, 0);
     }
-    let tls = folder.join("tls");
+    let tls = dir.join("tls");
     let files = CertificateFiles {
         ca: tls.join("ca.pem"),
         cert: tls.join("node.pem"),
@@ -234,37 +239,40 @@ fn a_cluster_moves_from_plain_text_to_tls_node_by_node_and_no_request_fails() {
     let both = [&encrypted[..], &["--config", "security.accept-plain=true"]].concat();
 
     let schedulers = hosts.iter().map(|host| format!("{host}:2379")).collect();
-    let site = Nodes { folder, schedulers };
+    let cluster = Nodes { dir, schedulers };
     // Start the nodes concurrently, because none becomes ready until a majority is running.
     let mut nodes: Vec<Running> = thread::scope(|scope| {
-        let begin = |node| {
-            let site = &site;
-            scope.spawn(move || site.run(node, &[]))
+        let spawn_node = |node| {
+            let cluster = &cluster;
+            scope.spawn(move || cluster.run(node, &[]))
         };
-        let begun: Vec<_> = (0..NODES).map(begin).collect();
-        begun.into_iter().map(|node| node.join().unwrap()).collect()
+        let handles: Vec<_> = (0..NODES).map(spawn_node).collect();
+        handles.into_iter().map(|node| node.join().unwrap()).collect()
     });
     block_on(async {
         // In the first pass, nodes enable TLS but still accept plaintext clients. In the second
         // pass, clients use TLS and nodes stop accepting plaintext.
         let security = Security::open(files).unwrap();
         for (settings, security) in [(&both[..], Security::default()), (&encrypted[..], security)] {
-            let client = Client::with_security(&site.schedulers, Options::default(), security)
+            let client = Client::with_security(&cluster.schedulers, Options::default(), security)
                 .await
                 .unwrap();
             until_replicated(&client).await;
             let (progress, mut counted) = watch::channel(0);
-            let load = tokio::spawn(count(client.raw(), client.txn(), progress));
+            let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
             for node in 0..NODES {
                 nodes.remove(0).stop();
-                nodes.push(site.run(node, settings));
+                nodes.push(cluster.run(node, settings));
                 let before = *counted.borrow_and_update();
-                counted.wait_for(|&now| before + 20 < now).await.expect("the load task should keep running without a failed request");
+                counted
+                    .wait_for(|&now| before + 20 < now)
+                    .await
+                    .expect("the load task should keep running without a failed request");
             }
             drop(counted);
             load.await.unwrap();
         }
-        let error = Client::connect(&site.schedulers, Options::default()).await.unwrap_err();
+        let error = Client::connect(&cluster.schedulers, Options::default()).await.unwrap_err();
         assert_eq!(error.code(), Code::TlsMismatch, "{error}");
     });
 }

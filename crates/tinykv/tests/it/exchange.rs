@@ -10,7 +10,7 @@ use types::KeyRange;
 use crate::backup::{run, tinykv};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_exported_is_imported_byte_for_byte() {
+async fn export_and_import_round_trip_exactly() {
     let from = Cluster::builder().api(ApiMode::V2).start().await.unwrap();
     let raw = from.client().await.unwrap().raw();
     let every_byte: Vec<u8> = (0..=255).collect();
@@ -38,23 +38,23 @@ async fn what_is_exported_is_imported_byte_for_byte() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_is_imported_and_a_wrong_line_is_named() {
+async fn import_accepts_scan_output_and_reports_bad_line() {
     let cluster = Cluster::builder().start().await.unwrap();
     tinykv(&cluster, &["put", "a", "1", "--txn"]);
     let text =
         tinykv(&cluster, &["scan", "-o", "json"]).replace("\"a\"", "\"b\"") + "{\"key\":1}\n";
-    let (code, out, said) = run(&cluster, &["import"], text.as_bytes());
+    let (code, out, stderr) = run(&cluster, &["import"], text.as_bytes());
     assert_eq!((code, out.as_str()), (Some(2), ""));
-    assert!(said.contains("standard input:2: the object has no field value"), "{said}");
-    assert!(said.contains("1 key before it"), "{said}");
-    let ends = b"{\"key\":\"c\",\"value\":\"1\",\"expire_at_ms\":9000000000000}\n";
-    let (code, _, said) = run(&cluster, &["import"], ends);
-    assert!(code == Some(7) && said.contains("transactional keys never expire"), "{said}");
+    assert!(stderr.contains("standard input:2: the object has no field value"), "{stderr}");
+    assert!(stderr.contains("1 key before it"), "{stderr}");
+    let expiring = b"{\"key\":\"c\",\"value\":\"1\",\"expire_at_ms\":9000000000000}\n";
+    let (code, _, stderr) = run(&cluster, &["import"], expiring);
+    assert!(code == Some(7) && stderr.contains("transactional keys never expire"), "{stderr}");
     assert_eq!(tinykv(&cluster, &["scan", "-o", "plain"]), "a\t1\nb\t1\n");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_spreadsheet_is_imported_and_a_row_that_the_cluster_rejects_is_named() {
+async fn import_accepts_spreadsheet_and_reports_rejected_row() {
     let cluster = Cluster::builder().start().await.unwrap();
     let sheet = b"sep=;\r\nValue;Key\r\nC:\\new;Zo\xeb\r\n;\r\n";
     let (code, out, warned) = run(&cluster, &["import", "--encoding", "windows-1252"], sheet);

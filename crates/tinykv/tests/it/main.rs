@@ -17,6 +17,7 @@ mod operations;
 mod processes;
 mod readme;
 mod reference;
+#[expect(deprecated, reason = "released programs use the former names")]
 mod released;
 mod schedulers;
 mod transactions;

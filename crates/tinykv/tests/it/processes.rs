@@ -31,7 +31,7 @@ const SCHEDULER: &str = env!("CARGO_BIN_EXE_tinyscheduler-server");
 
 /// Builds a command that runs `program` in `dir`, without any tinykv environment variables
 /// inherited from the test runner.
-pub(crate) fn command(program: &str, folder: &Path) -> Command {
+pub(crate) fn command(program: &str, dir: &Path) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         let is_ours =
@@ -40,12 +40,12 @@ pub(crate) fn command(program: &str, folder: &Path) -> Command {
             command.env_remove(name);
         }
     }
-    command.current_dir(folder).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.current_dir(dir).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
-pub(crate) fn output(program: &str, folder: &Path, args: &[&str]) -> (i32, String, String) {
-    let Output { status, stdout, stderr } = command(program, folder).args(args).output().unwrap();
+pub(crate) fn output(program: &str, dir: &Path, args: &[&str]) -> (i32, String, String) {
+    let Output { status, stdout, stderr } = command(program, dir).args(args).output().unwrap();
     (
         status.code().unwrap_or(-1),
         String::from_utf8(stdout).unwrap(),
@@ -59,18 +59,10 @@ pub(crate) struct Running(Child);
 impl Running {
     /// Starts a process and waits until it is ready. Returns the process and the contents of its
     /// ready file.
-    pub(crate) fn start(
-        program: &str,
-        folder: &Path,
-        args: &[&str],
-    ) -> (Running, serde_json::Value) {
-        let ready_file = folder.join("ready.json");
-        let mut child = command(program, folder)
-            .args(args)
-            .arg("--ready-file")
-            .arg(&ready_file)
-            .spawn()
-            .unwrap();
+    pub(crate) fn start(program: &str, dir: &Path, args: &[&str]) -> (Running, serde_json::Value) {
+        let ready_file = dir.join("ready.json");
+        let mut child =
+            command(program, dir).args(args).arg("--ready-file").arg(&ready_file).spawn().unwrap();
         // The process prints its "ready" line after it has written the ready file.
         let mut lines = BufReader::new(child.stderr.as_mut().unwrap()).lines();
         let mut seen = String::new();
@@ -93,11 +85,14 @@ impl Running {
     fn wait_for(&mut self, text: &str) {
         let stderr = self.0.stderr.as_mut().unwrap();
         let mut lines = BufReader::new(stderr).lines().map_while(Result::ok);
-        assert!(lines.any(|line| line.contains(text)), "stderr ended without a line containing {text:?}");
+        assert!(
+            lines.any(|line| line.contains(text)),
+            "stderr ended without a line containing {text:?}"
+        );
     }
 
     fn exit_code(self) -> i32 {
-        self.end().0
+        self.wait_for_exit().0
     }
 
     /// Stops the process gracefully with SIGTERM, and asserts that it exits with code 0.
@@ -108,11 +103,16 @@ impl Running {
 
     /// Waits for the process to exit. Returns its exit code and the stderr output that has not been
     /// read yet.
-    fn end(mut self) -> (i32, String) {
+    fn wait_for_exit(mut self) -> (i32, String) {
         let mut rest = String::new();
         self.0.stderr.take().unwrap().read_to_string(&mut rest).unwrap();
         let status = self.0.wait().unwrap();
-        (status.code().unwrap_or_else(|| panic!("process was killed by a signal; stderr:\n{rest}")), rest)
+        (
+            status
+                .code()
+                .unwrap_or_else(|| panic!("process was killed by a signal; stderr:\n{rest}")),
+            rest,
+        )
     }
 }
 
@@ -123,7 +123,7 @@ impl Drop for Running {
     }
 }
 
-pub(crate) const FREE: [&str; 6] = [
+pub(crate) const EPHEMERAL_PORTS: [&str; 6] = [
     "--scheduler-addr",
     "127.0.0.1:0",
     "--store-addr",
@@ -133,11 +133,11 @@ pub(crate) const FREE: [&str; 6] = [
 ];
 
 #[test]
-fn a_dev_cluster_says_where_it_is_and_ends_with_0_after_ctrl_c() {
-    let folder = tempfile::tempdir().unwrap();
-    let args: Vec<&str> = ["dev", "--memory"].into_iter().chain(FREE).collect();
+fn dev_reports_addresses_and_exits_0_on_signal() {
+    let dir = tempfile::tempdir().unwrap();
+    let args: Vec<&str> = ["dev", "--memory"].into_iter().chain(EPHEMERAL_PORTS).collect();
     for signal in [Signal::INT, Signal::TERM] {
-        let (process, ready) = Running::start(TINYKV, folder.path(), &args);
+        let (process, ready) = Running::start(TINYKV, dir.path(), &args);
         assert_eq!(ready["format"], 1);
         assert_eq!(ready["pid"], process.0.id());
         for list in ["schedulers", "stores", "status"] {
@@ -149,7 +149,11 @@ fn a_dev_cluster_says_where_it_is_and_ends_with_0_after_ctrl_c() {
         process.signal(signal);
         assert_eq!(process.exit_code(), 0);
     }
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "--memory should create no file other than the ready file");
+    assert_eq!(
+        std::fs::read_dir(dir.path()).unwrap().count(),
+        1,
+        "--memory should create no file other than the ready file"
+    );
 }
 
 pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
@@ -168,17 +172,17 @@ async fn channel(addr: &serde_json::Value) -> tonic::transport::Channel {
 
 /// The members listen on ephemeral ports, so their addresses change across the restart.
 #[test]
-fn several_schedulers_lead_in_turn_and_find_each_other_after_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
+fn dev_schedulers_transfer_leadership_and_survive_restart() {
+    let dir = tempfile::tempdir().unwrap();
     let mut members = None;
     // The second start omits `--schedulers`, because the data directory records the member count.
     for start in [&["dev", "--schedulers", "3"][..], &["dev"]] {
-        let args: Vec<&str> = start.iter().copied().chain(FREE).collect();
-        let (process, ready) = Running::start(TINYKV, folder.path(), &args);
+        let args: Vec<&str> = start.iter().copied().chain(EPHEMERAL_PORTS).collect();
+        let (process, ready) = Running::start(TINYKV, dir.path(), &args);
         let endpoint = ready["schedulers"][1].as_str().unwrap();
         let run = |words: &str| {
             let words = words.split(' ').chain(["-e", endpoint, "-o", "json"]);
-            let (code, stdout, stderr) = output(TINYKV, folder.path(), &Vec::from_iter(words));
+            let (code, stdout, stderr) = output(TINYKV, dir.path(), &Vec::from_iter(words));
             assert_eq!(code, 0, "{stderr}");
             stdout
         };
@@ -203,10 +207,10 @@ fn several_schedulers_lead_in_turn_and_find_each_other_after_a_restart() {
 
 /// Real clients keep their `BatchCommands` and TSO streams open for their whole lifetime.
 #[test]
-fn streams_that_clients_never_end_do_not_hold_up_the_end() {
-    let folder = tempfile::tempdir().unwrap();
-    let args: Vec<&str> = ["dev", "--memory"].into_iter().chain(FREE).collect();
-    let (process, ready) = Running::start(TINYKV, folder.path(), &args);
+fn open_client_streams_do_not_delay_shutdown() {
+    let dir = tempfile::tempdir().unwrap();
+    let args: Vec<&str> = ["dev", "--memory"].into_iter().chain(EPHEMERAL_PORTS).collect();
+    let (process, ready) = Running::start(TINYKV, dir.path(), &args);
     block_on(async {
         let mut store = TikvClient::new(channel(&ready["stores"][0]).await);
         let command = batch_commands_request::Request { cmd: Some(Cmd::Empty(Default::default())) };
@@ -216,35 +220,38 @@ fn streams_that_clients_never_end_do_not_hold_up_the_end() {
             ..Default::default()
         };
         let batches = tokio_stream::once(batch).chain(tokio_stream::pending());
-        let mut answers = store.batch_commands(batches).await.unwrap().into_inner();
-        assert_eq!(answers.message().await.unwrap().unwrap().request_ids, [7]);
+        let mut responses = store.batch_commands(batches).await.unwrap().into_inner();
+        assert_eq!(responses.message().await.unwrap().unwrap().request_ids, [7]);
 
         let mut scheduler = PdClient::new(channel(&ready["scheduler"]).await);
         let members = scheduler.get_members(pdpb::GetMembersRequest::default()).await.unwrap();
         let cluster_id = members.into_inner().header.unwrap().cluster_id;
         let header = pdpb::RequestHeader { cluster_id, ..Default::default() };
-        let wanted = pdpb::TsoRequest { header: Some(header), count: 1, ..Default::default() };
-        let wanted = tokio_stream::once(wanted).chain(tokio_stream::pending());
-        let mut timestamps = scheduler.tso(wanted).await.unwrap().into_inner();
+        let tso_request = pdpb::TsoRequest { header: Some(header), count: 1, ..Default::default() };
+        let tso_request = tokio_stream::once(tso_request).chain(tokio_stream::pending());
+        let mut timestamps = scheduler.tso(tso_request).await.unwrap().into_inner();
         assert_eq!(timestamps.message().await.unwrap().unwrap().count, 1);
 
         process.signal(Signal::TERM);
-        assert!(answers.message().await.unwrap().is_none(), "the batch stream should end without an error");
+        assert!(
+            responses.message().await.unwrap().is_none(),
+            "the batch stream should end without an error"
+        );
         // The TSO stream ends with "not leader", so that the client fails over to another scheduler
         // member.
         let end = timestamps.message().await.unwrap_err();
         assert_eq!((end.code(), end.message()), (tonic::Code::Unavailable, "not leader"));
     });
-    let (code, said) = process.end();
+    let (code, stderr) = process.wait_for_exit();
     assert_eq!(code, 0);
-    assert!(!said.contains("deadline"), "{said}");
+    assert!(!stderr.contains("deadline"), "{stderr}");
 }
 
 #[test]
-fn a_second_signal_stops_at_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let args: Vec<&str> = ["dev", "--memory"].into_iter().chain(FREE).collect();
-    let (mut process, ready) = Running::start(TINYKV, folder.path(), &args);
+fn second_signal_exits_immediately() {
+    let dir = tempfile::tempdir().unwrap();
+    let args: Vec<&str> = ["dev", "--memory"].into_iter().chain(EPHEMERAL_PORTS).collect();
+    let (mut process, ready) = Running::start(TINYKV, dir.path(), &args);
     block_on(async {
         let channel = channel(&ready["stores"][0]).await;
         let mut store = tonic::client::Grpc::new(channel.clone());
@@ -274,66 +281,66 @@ fn a_second_signal_stops_at_once() {
 /// The FORMAT file can be missing after an interrupted initialization or an accidental deletion.
 /// The store must never reinitialize existing data.
 #[test]
-fn a_folder_without_format_keeps_its_store_and_takes_no_other_cluster() {
-    let folder = tempfile::tempdir().unwrap();
-    let args: Vec<&str> = ["dev", "--data", "data"].into_iter().chain(FREE).collect();
-    let format = folder.path().join("data/store-1/FORMAT");
+fn missing_format_file_keeps_data_and_rejects_other_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let args: Vec<&str> = ["dev", "--data", "data"].into_iter().chain(EPHEMERAL_PORTS).collect();
+    let format = dir.path().join("data/store-1/FORMAT");
 
-    let (process, ready) = Running::start(TINYKV, folder.path(), &args);
+    let (process, ready) = Running::start(TINYKV, dir.path(), &args);
     let endpoint = ready["scheduler"].as_str().unwrap();
-    let (code, _, said) = output(TINYKV, folder.path(), &["put", "k", "v", "-e", endpoint]);
-    assert_eq!(code, 0, "{said}");
+    let (code, _, stderr) = output(TINYKV, dir.path(), &["put", "k", "v", "-e", endpoint]);
+    assert_eq!(code, 0, "{stderr}");
     process.signal(Signal::TERM);
     assert_eq!(process.exit_code(), 0);
 
     std::fs::remove_file(&format).unwrap();
-    let (process, ready) = Running::start(TINYKV, folder.path(), &args);
+    let (process, ready) = Running::start(TINYKV, dir.path(), &args);
     let endpoint = ready["scheduler"].as_str().unwrap();
-    let (_, value, said) = output(TINYKV, folder.path(), &["get", "k", "-e", endpoint]);
-    assert_eq!(value, "v\n", "{said}");
+    let (_, value, stderr) = output(TINYKV, dir.path(), &["get", "k", "-e", endpoint]);
+    assert_eq!(value, "v\n", "{stderr}");
     assert!(format.exists());
     process.signal(Signal::TERM);
     assert_eq!(process.exit_code(), 0);
 
     // Deleting the scheduler's data makes the next start create a different cluster.
     std::fs::remove_file(&format).unwrap();
-    std::fs::remove_dir_all(folder.path().join("data/scheduler")).unwrap();
-    let (code, _, said) = output(TINYKV, folder.path(), &args);
-    assert_eq!(code, 1, "{said}");
-    assert!(said.contains("its engine holds store"), "{said}");
+    std::fs::remove_dir_all(dir.path().join("data/scheduler")).unwrap();
+    let (code, _, stderr) = output(TINYKV, dir.path(), &args);
+    assert_eq!(code, 1, "{stderr}");
+    assert!(stderr.contains("its engine holds store"), "{stderr}");
     assert!(!format.exists(), "a failed start should not recreate the FORMAT file");
 }
 
 #[test]
-fn a_scheduler_that_is_gone_from_beside_its_store_is_not_replaced_by_an_empty_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let args: Vec<&str> = ["dev", "--data", "data"].into_iter().chain(FREE).collect();
-    let (process, ready) = Running::start(TINYKV, folder.path(), &args);
+fn missing_scheduler_data_requires_recovery() {
+    let dir = tempfile::tempdir().unwrap();
+    let args: Vec<&str> = ["dev", "--data", "data"].into_iter().chain(EPHEMERAL_PORTS).collect();
+    let (process, ready) = Running::start(TINYKV, dir.path(), &args);
     let endpoint = ready["scheduler"].as_str().unwrap();
-    let (code, _, said) = output(TINYKV, folder.path(), &["put", "k", "v", "-e", endpoint]);
-    assert_eq!(code, 0, "{said}");
+    let (code, _, stderr) = output(TINYKV, dir.path(), &["put", "k", "v", "-e", endpoint]);
+    assert_eq!(code, 0, "{stderr}");
     drop(process);
-    std::fs::remove_dir_all(folder.path().join("data/scheduler")).unwrap();
+    std::fs::remove_dir_all(dir.path().join("data/scheduler")).unwrap();
 
-    let (code, _, said) = output(TINYKV, folder.path(), &args);
-    assert_eq!(code, 1, "{said}");
+    let (code, _, stderr) = output(TINYKV, dir.path(), &args);
+    assert_eq!(code, 1, "{stderr}");
     let remedy = "tinykv recover scheduler --data data";
-    assert!(said.starts_with("error[TK3020]") && said.contains(remedy), "{said}");
+    assert!(stderr.starts_with("error[TK3020]") && stderr.contains(remedy), "{stderr}");
 
-    let (code, _, said) =
-        output(TINYKV, folder.path(), &["recover", "scheduler", "--data", "data", "--yes"]);
-    assert_eq!(code, 0, "{said}");
-    let (_process, ready) = Running::start(TINYKV, folder.path(), &args);
+    let (code, _, stderr) =
+        output(TINYKV, dir.path(), &["recover", "scheduler", "--data", "data", "--yes"]);
+    assert_eq!(code, 0, "{stderr}");
+    let (_process, ready) = Running::start(TINYKV, dir.path(), &args);
     let endpoint = ready["scheduler"].as_str().unwrap();
-    let (_, value, said) = output(TINYKV, folder.path(), &["get", "k", "-e", endpoint]);
-    assert_eq!(value, "v\n", "{said}");
+    let (_, value, stderr) = output(TINYKV, dir.path(), &["get", "k", "-e", endpoint]);
+    assert_eq!(value, "v\n", "{stderr}");
 }
 
 #[test]
-fn the_course_s_programs_run_as_a_pair() {
-    let folder = tempfile::tempdir().unwrap();
+fn course_binaries_form_a_cluster() {
+    let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| {
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         std::fs::create_dir(&path).unwrap();
         path
     };
@@ -352,8 +359,8 @@ fn the_course_s_programs_run_as_a_pair() {
     );
     assert_eq!(ready["scheduler"], endpoint);
     assert_eq!(ready["stores"].as_array().unwrap().len(), 1);
-    assert!(folder.path().join("kv/data/store-1/FORMAT").exists());
-    assert!(folder.path().join("s/data/scheduler/FORMAT").exists());
+    assert!(dir.path().join("kv/data/store-1/FORMAT").exists());
+    assert!(dir.path().join("s/data/scheduler/FORMAT").exists());
 
     store.signal(Signal::TERM);
     assert_eq!(store.exit_code(), 0);
@@ -362,14 +369,14 @@ fn the_course_s_programs_run_as_a_pair() {
 }
 
 #[test]
-fn a_taken_port_names_its_owner() {
-    let folder = tempfile::tempdir().unwrap();
+fn port_in_use_error_names_owner() {
+    let dir = tempfile::tempdir().unwrap();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = taken.local_addr().unwrap().to_string();
-    let args: Vec<&str> = ["dev", "--memory"].into_iter().chain(FREE).collect();
+    let args: Vec<&str> = ["dev", "--memory"].into_iter().chain(EPHEMERAL_PORTS).collect();
     let args: Vec<&str> =
         args.iter().enumerate().map(|(i, arg)| if i == 3 { addr.as_str() } else { arg }).collect();
-    let (code, stdout, stderr) = output(TINYKV, folder.path(), &args);
+    let (code, stdout, stderr) = output(TINYKV, dir.path(), &args);
     assert_eq!((code, stdout.as_str()), (1, ""));
     let expected =
         format!("error[TK1004]: cannot listen on {addr}: in use by pid {} (", std::process::id());
@@ -378,15 +385,15 @@ fn a_taken_port_names_its_owner() {
 }
 
 #[test]
-fn configuration_errors_name_their_place_and_end_with_3() {
-    let folder = tempfile::tempdir().unwrap();
+fn config_errors_report_location_and_exit_3() {
+    let dir = tempfile::tempdir().unwrap();
     std::fs::write(
-        folder.path().join("wrong.toml"),
+        dir.path().join("wrong.toml"),
         "[server]\nadr = \"127.0.0.1:1\"\n\n[log]\nlevel = 3\n",
     )
     .unwrap();
     for args in [&["config", "check", "wrong.toml"][..], &["dev", "--config-file", "wrong.toml"]] {
-        let (code, stdout, stderr) = output(TINYKV, folder.path(), args);
+        let (code, stdout, stderr) = output(TINYKV, dir.path(), args);
         assert_eq!((code, stdout.as_str()), (3, ""), "{args:?}");
         assert!(
             stderr.starts_with("error[TK1021]: wrong.toml:2:1 unknown setting server.adr\n"),
@@ -397,27 +404,27 @@ fn configuration_errors_name_their_place_and_end_with_3() {
             "{stderr}"
         );
     }
-    let (code, _, stderr) = output(TINYKV, folder.path(), &["dev", "--schedulers", "8"]);
+    let (code, _, stderr) = output(TINYKV, dir.path(), &["dev", "--schedulers", "8"]);
     assert_eq!(code, 3, "{stderr}");
-    let (code, _, stderr) = output(SCHEDULER, folder.path(), &["-L", "info", "word"]);
+    let (code, _, stderr) = output(SCHEDULER, dir.path(), &["-L", "info", "word"]);
     assert_eq!(code, 2, "{stderr}");
 }
 
 #[test]
-fn the_sample_that_is_printed_is_valid() {
-    let folder = tempfile::tempdir().unwrap();
-    let (code, sample, _) = output(TINYKV, folder.path(), &["config", "sample"]);
+fn sample_config_is_valid() {
+    let dir = tempfile::tempdir().unwrap();
+    let (code, sample, _) = output(TINYKV, dir.path(), &["config", "sample"]);
     assert_eq!(code, 0);
-    std::fs::write(folder.path().join("sample.toml"), sample).unwrap();
-    let (code, stdout, stderr) = output(TINYKV, folder.path(), &["config", "check", "sample.toml"]);
+    std::fs::write(dir.path().join("sample.toml"), sample).unwrap();
+    let (code, stdout, stderr) = output(TINYKV, dir.path(), &["config", "check", "sample.toml"]);
     assert_eq!((code, stderr.as_str()), (0, ""));
     assert_eq!(stdout, "sample.toml: valid, 0 settings, 0 warnings\n");
 }
 
 #[test]
-fn the_origin_of_a_value_is_shown() {
-    let folder = tempfile::tempdir().unwrap();
-    let run = command(TINYKV, folder.path())
+fn config_show_prints_origins() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = command(TINYKV, dir.path())
         .env("TINYKV_LOG__FORMAT", "json")
         .args(["config", "show", "--origin", "-o", "plain", "--config", "storage.api=v2"])
         .output()

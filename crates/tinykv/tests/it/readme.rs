@@ -1,5 +1,5 @@
-//! Runs the README's transcripts in order against one cluster, and compares the output with the
-//! README.
+//! Runs the transcripts of the README and of docs/start.md, and compares the output with the
+//! page. Each page runs in order against its own cluster.
 //!
 //! A transcript is a fenced block marked `console`. Lines that start with `$ ` are commands, and
 //! the lines up to the next command are the expected output. Commands run in a shell, with `tinykv`
@@ -42,11 +42,8 @@ fn transcripts(text: &str) -> Vec<Exchange> {
     exchanges
 }
 
-/// The path is relative to the package directory, which is where Cargo runs tests.
-const README: &str = "../../README.md";
-
 #[test]
-fn transcripts_are_found() {
+fn extracts_transcripts_from_markdown() {
     let text =
         "a\n```console\n$ cargo run\n$ one two\nthree\nfour\n$ five\n```\n```sh\n$ six\n```\n";
     let exchange = |line, command: &str, output: &str| Exchange {
@@ -61,7 +58,17 @@ fn transcripts_are_found() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_transcript_of_the_readme_is_true() {
+async fn readme_transcripts_match_actual_output() {
+    check_transcripts("README.md").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn getting_started_transcripts_match_actual_output() {
+    check_transcripts("docs/start.md").await;
+}
+
+/// Runs the transcripts of `page` against a new cluster. The path is relative to the repository.
+async fn check_transcripts(page: &str) {
     let dir = tempfile::tempdir().unwrap();
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_tinykv"));
     let launch = Launch {
@@ -74,10 +81,10 @@ async fn every_transcript_of_the_readme_is_true() {
     let mut process = launch.spawn().unwrap();
     let (ready, _) = process.ready(Duration::from_secs(30)).await.unwrap();
 
-    let exchanges = transcripts(&fs::read_to_string(README).unwrap());
-    assert!(3 < exchanges.len(), "the README should contain more than three commands");
-    let folder = binary.parent().unwrap().display().to_string();
-    let path = format!("{folder}:{}", std::env::var("PATH").unwrap_or_default());
+    let exchanges = transcripts(&fs::read_to_string(format!("../../{page}")).unwrap());
+    assert!(3 < exchanges.len(), "{page} should contain more than three commands");
+    let bin_dir = binary.parent().unwrap().display().to_string();
+    let path = format!("{bin_dir}:{}", std::env::var("PATH").unwrap_or_default());
     for exchange in exchanges {
         let output = Command::new("sh")
             .args(["-c", &format!("{{ {}; }} 2>&1", exchange.command)])
@@ -87,6 +94,6 @@ async fn every_transcript_of_the_readme_is_true() {
             .output()
             .unwrap();
         let printed = String::from_utf8(output.stdout).unwrap();
-        assert_eq!(printed, exchange.output, "README.md:{}: $ {}", exchange.line, exchange.command);
+        assert_eq!(printed, exchange.output, "{page}:{}: $ {}", exchange.line, exchange.command);
     }
 }

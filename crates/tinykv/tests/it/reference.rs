@@ -14,7 +14,7 @@ use std::{
 use client::{CertificateFiles, Security, shell::http};
 use types::catalogue::CATALOGUE;
 
-use crate::processes::{FREE, Running, TINYKV, block_on, output};
+use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, block_on, output};
 
 /// Compares `docs/reference/{name}.md` with the generated text, or rewrites it.
 fn check_page(name: &str, title: &str, body: &str) {
@@ -217,7 +217,8 @@ fn scrape(dir: &Path) -> [String; 2] {
     run(&["cert", "issue", "--dir", ".", "--name", "node", "--role", "peer"]);
     let files = ["ca.pem", "node.pem", "node-key.pem"];
     let tls = ["--ca", files[0], "--cert", files[1], "--key", files[2]];
-    let (_cluster, ready) = Running::start(TINYKV, dir, &[&["dev"], &tls[..], &FREE].concat());
+    let (_cluster, ready) =
+        Running::start(TINYKV, dir, &[&["dev"], &tls[..], &EPHEMERAL_PORTS].concat());
     let addresses = [&ready["scheduler"], &ready["status"][0]].map(|port| port.as_str().unwrap());
     // A family shows its labels only after it has a sample.
     run(&[&["put", "key", "value", "--txn", "-e", addresses[0]], &tls[..]].concat());
@@ -226,7 +227,7 @@ fn scrape(dir: &Path) -> [String; 2] {
     let security = Security::open(CertificateFiles { ca, cert, key }).unwrap();
     let timeout = Duration::from_secs(30);
     addresses.map(|address| {
-        block_on(http::ask(&security, address, "GET /metrics", "", timeout)).unwrap().body
+        block_on(http::send(&security, address, "GET /metrics", "", timeout)).unwrap().body
     })
 }
 

@@ -21,41 +21,41 @@ pub(crate) fn own_host(host: usize) -> String {
     format!("127.{}.{low}.{host}", high | 128)
 }
 
-struct Site {
+struct TestCluster {
     root: tempfile::TempDir,
     addresses: Vec<String>,
     /// The member processes. `None` marks a member that was killed.
     members: Vec<Option<Running>>,
 }
 
-impl Site {
+impl TestCluster {
     /// Assigns the members consecutive loopback addresses, starting at `host`. Starts no process.
-    fn new(host: usize) -> Site {
+    fn new(host: usize) -> TestCluster {
         let root = tempfile::tempdir().unwrap();
         let addresses = (host..host + MEMBERS).map(|host| format!("{}:2379", own_host(host)));
-        Site { root, addresses: addresses.collect(), members: Vec::new() }
+        TestCluster { root, addresses: addresses.collect(), members: Vec::new() }
     }
 
     /// Starts the initial members of a new cluster. They start concurrently, because none becomes
     /// ready until a majority is running.
-    fn start() -> Site {
-        let mut site = Site::new(1);
-        site.members = thread::scope(|scope| {
-            let begin = |member| {
-                let site = &site;
-                scope.spawn(move || site.run_member(member))
+    fn start() -> TestCluster {
+        let mut cluster = TestCluster::new(1);
+        cluster.members = thread::scope(|scope| {
+            let spawn_member = |member| {
+                let cluster = &cluster;
+                scope.spawn(move || cluster.run_member(member))
             };
-            let begun: Vec<_> = (0..MEMBERS).map(begin).collect();
-            begun.into_iter().map(|member| Some(member.join().unwrap())).collect()
+            let handles: Vec<_> = (0..MEMBERS).map(spawn_member).collect();
+            handles.into_iter().map(|member| Some(member.join().unwrap())).collect()
         });
-        site
+        cluster
     }
 
     fn run(&self, name: &str, args: &[&str]) -> Running {
-        let folder = self.root.path().join(name);
-        std::fs::create_dir_all(&folder).unwrap();
+        let dir = self.root.path().join(name);
+        std::fs::create_dir_all(&dir).unwrap();
         let args = ["start", "--data", "data", "--config", "storage.api=v2"].iter().chain(args);
-        Running::start(TINYKV, &folder, &Vec::from_iter(args.copied())).0
+        Running::start(TINYKV, &dir, &Vec::from_iter(args.copied())).0
     }
 
     fn run_member(&self, member: usize) -> Running {
@@ -70,8 +70,9 @@ impl Site {
     fn run_store(&self, endpoints: &str) -> Running {
         let free = ["--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0"];
         // The store discovers new members when it sends heartbeats, so send them often.
-        let often = ["--config", "raftstore.pd-store-heartbeat-tick-interval=1s"];
-        let args = ["--roles", "store", "-e", endpoints].into_iter().chain(free).chain(often);
+        let fast_heartbeats = ["--config", "raftstore.pd-store-heartbeat-tick-interval=1s"];
+        let args =
+            ["--roles", "store", "-e", endpoints].into_iter().chain(free).chain(fast_heartbeats);
         self.run("store", &Vec::from_iter(args))
     }
 
@@ -83,27 +84,27 @@ impl Site {
     }
 
     /// Fetches the member list from `member`. Returns `None` if that member is not running.
-    async fn ask(&self, member: usize) -> Option<serde_json::Value> {
+    async fn member_list(&self, member: usize) -> Option<serde_json::Value> {
         self.members[member].as_ref()?;
-        let patience = Duration::from_secs(60);
-        let answer = http::get(&self.addresses[member], "/pd/api/v1/members", patience).await;
-        Some(serde_json::from_str(&answer.unwrap().body).unwrap())
+        let timeout = Duration::from_secs(60);
+        let response = http::get(&self.addresses[member], "/pd/api/v1/members", timeout).await;
+        Some(serde_json::from_str(&response.unwrap().body).unwrap())
     }
 
     /// Waits until all running members agree on the membership and on a running leader, and returns
     /// the leader's index.
     async fn leader(&self) -> usize {
         loop {
-            let mut said = Vec::new();
+            let mut responses = Vec::new();
             for member in 0..MEMBERS {
-                said.extend(self.ask(member).await);
+                responses.extend(self.member_list(member).await);
             }
-            let url = said[0]["leader"]["client_urls"][0].as_str().unwrap_or_default();
+            let url = responses[0]["leader"]["client_urls"][0].as_str().unwrap_or_default();
             let leader =
                 self.addresses.iter().position(|address| url == format!("http://{address}"));
-            let agree = said.iter().all(|answer| *answer == said[0]);
+            let agree = responses.iter().all(|response| *response == responses[0]);
             if let Some(leader) = leader.filter(|&leader| agree && self.members[leader].is_some())
-                && said[0]["members"].as_array().unwrap().len() == MEMBERS
+                && responses[0]["members"].as_array().unwrap().len() == MEMBERS
             {
                 return leader;
             }
@@ -114,14 +115,17 @@ impl Site {
 
 /// Increments a counter under both a transactional and a raw key, and checks both values and the
 /// timestamp order in each round. Runs until the `progress` receiver is dropped.
-pub(crate) async fn count(raw: RawClient, txns: TxnClient, progress: watch::Sender<u64>) {
+pub(crate) async fn run_counter(raw: RawClient, txns: TxnClient, progress: watch::Sender<u64>) {
     let mut latest = txns.timestamp().await.unwrap();
     let mut committed = latest;
     for number in 1.. {
         let (before, now) = ((number - 1).to_string(), number.to_string());
         let mut txn = txns.begin().await.unwrap();
         // A commit timestamp may equal the next timestamp from the TSO, so allow equality here.
-        assert!(latest < txn.start_ts() && committed <= txn.start_ts(), "timestamps should never go backwards");
+        assert!(
+            latest < txn.start_ts() && committed <= txn.start_ts(),
+            "timestamps should never go backwards"
+        );
         latest = txn.start_ts();
         if 1 < number {
             assert_eq!(txn.get("count").await.unwrap().unwrap(), before.as_bytes());
@@ -137,21 +141,24 @@ pub(crate) async fn count(raw: RawClient, txns: TxnClient, progress: watch::Send
 }
 
 #[test]
-fn transactions_go_on_whichever_scheduler_is_killed() {
-    let mut site = Site::start();
-    let _store = site.run_store(&site.addresses.join(","));
+fn transactions_survive_scheduler_leader_kills() {
+    let mut cluster = TestCluster::start();
+    let _store = cluster.run_store(&cluster.addresses.join(","));
     block_on(async {
-        let client = Client::connect(&site.addresses, Options::default()).await.unwrap();
+        let client = Client::connect(&cluster.addresses, Options::default()).await.unwrap();
         let (progress, mut counted) = watch::channel(0);
-        let load = tokio::spawn(count(client.raw(), client.txn(), progress));
-        while !client.learning_members().await.unwrap().is_empty() {}
+        let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
+        while !client.learner_members().await.unwrap().is_empty() {}
         for _ in 0..MEMBERS {
-            let leader = site.leader().await;
-            site.members[leader] = None;
+            let leader = cluster.leader().await;
+            cluster.members[leader] = None;
             let before = *counted.borrow_and_update();
-            counted.wait_for(|&now| before + 20 < now).await.expect("the load task should keep running without a failed request");
-            assert_ne!(site.leader().await, leader);
-            site.members[leader] = Some(site.run_member(leader));
+            counted
+                .wait_for(|&now| before + 20 < now)
+                .await
+                .expect("the load task should keep running without a failed request");
+            assert_ne!(cluster.leader().await, leader);
+            cluster.members[leader] = Some(cluster.run_member(leader));
         }
         drop(counted);
         load.await.unwrap();
@@ -161,30 +168,36 @@ fn transactions_go_on_whichever_scheduler_is_killed() {
 /// Clients and stores that are configured with one scheduler address must discover the members that
 /// join later.
 #[test]
-fn the_first_scheduler_can_be_lost_once_others_have_joined() {
-    let mut site = Site::new(1 + MEMBERS);
-    let first = site.addresses[0].clone();
-    site.members.push(Some(site.run_with(0, &[])));
-    let _store = site.run_store(&first);
+fn first_scheduler_can_fail_after_others_join() {
+    let mut cluster = TestCluster::new(1 + MEMBERS);
+    let first = cluster.addresses[0].clone();
+    cluster.members.push(Some(cluster.run_with(0, &[])));
+    let _store = cluster.run_store(&first);
     block_on(async {
         let client = Client::connect([&first], Options::default()).await.unwrap();
         let (progress, mut counted) = watch::channel(0);
-        let load = tokio::spawn(count(client.raw(), client.txn(), progress));
-        counted.wait_for(|&now| 0 < now).await.expect("the load task should keep running without a failed request");
+        let load = tokio::spawn(run_counter(client.raw(), client.txn(), progress));
+        counted
+            .wait_for(|&now| 0 < now)
+            .await
+            .expect("the load task should keep running without a failed request");
         for member in 1..MEMBERS {
-            site.members.push(Some(site.run_with(member, &["--join", &first])));
+            cluster.members.push(Some(cluster.run_with(member, &["--join", &first])));
         }
-        assert_eq!(site.leader().await, 0);
-        while !client.learning_members().await.unwrap().is_empty() {}
+        assert_eq!(cluster.leader().await, 0);
+        while !client.learner_members().await.unwrap().is_empty() {}
         // Member lists are refreshed after five seconds. Wait eight, so that the client and the
         // store know the new members.
-        let joined = site.last_heartbeat().await;
-        while site.last_heartbeat().await < joined + 8_000_000_000 {
+        let joined = cluster.last_heartbeat().await;
+        while cluster.last_heartbeat().await < joined + 8_000_000_000 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        site.members[0] = None;
+        cluster.members[0] = None;
         let before = *counted.borrow_and_update();
-        counted.wait_for(|&now| before + 20 < now).await.expect("the load task should keep running without a failed request");
+        counted
+            .wait_for(|&now| before + 20 < now)
+            .await
+            .expect("the load task should keep running without a failed request");
         drop(counted);
         load.await.unwrap();
     });

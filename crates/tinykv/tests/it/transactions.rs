@@ -36,7 +36,7 @@ fn text(pairs: &[Pair]) -> String {
 }
 
 #[tokio::test]
-async fn transactions_see_their_start_and_commit_all_they_wrote() {
+async fn transactions_read_snapshots_and_commit_atomically() {
     for api in [ApiMode::V1, ApiMode::V2] {
         for mode in MODES {
             let (_cluster, txns) = txns(api).await;
@@ -74,10 +74,10 @@ async fn transactions_see_their_start_and_commit_all_they_wrote() {
 }
 
 #[tokio::test]
-async fn the_second_optimistic_writer_loses_and_a_pessimistic_one_sees_the_newest() {
+async fn optimistic_conflict_fails_and_pessimistic_reads_latest() {
     let (_cluster, txns) = txns(ApiMode::V1).await;
     let (mut lost, mut won) = (txns.begin().await.unwrap(), txns.begin().await.unwrap());
-    let mut waits = txns.begin_pessimistic().await.unwrap();
+    let mut pessimistic = txns.begin_pessimistic().await.unwrap();
     lost.put("a", "lost").await.unwrap();
     won.put("a", "won").await.unwrap();
     won.commit().await.unwrap();
@@ -85,17 +85,21 @@ async fn the_second_optimistic_writer_loses_and_a_pessimistic_one_sees_the_newes
     assert!(matches!(error, Error::WriteConflict { .. }), "{error}");
     assert_eq!(error.kind(), Kind::Conflict);
 
-    assert_eq!(waits.get("a").await.unwrap(), None, "a plain read should not see a commit after the start timestamp");
-    assert_eq!(waits.get_for_update("a").await.unwrap(), Some("won".into()));
+    assert_eq!(
+        pessimistic.get("a").await.unwrap(),
+        None,
+        "a plain read should not see a commit after the start timestamp"
+    );
+    assert_eq!(pessimistic.get_for_update("a").await.unwrap(), Some("won".into()));
     let mut second = txns.begin_pessimistic().await.unwrap();
     let locking = tokio::spawn(async move {
         let value = second.get_for_update("a").await;
         (second, value)
     });
-    waits.put("a", "first").await.unwrap();
-    waits.lock_keys(["b"]).await.unwrap();
-    assert_eq!(waits.insert("a", "x").await, Err(Error::KeyExists { key: "a".into() }));
-    waits.commit().await.unwrap().unwrap();
+    pessimistic.put("a", "first").await.unwrap();
+    pessimistic.lock_keys(["b"]).await.unwrap();
+    assert_eq!(pessimistic.insert("a", "x").await, Err(Error::KeyExists { key: "a".into() }));
+    pessimistic.commit().await.unwrap().unwrap();
     let (second, value) = locking.await.unwrap();
     assert_eq!(value.unwrap(), Some("first".into()));
     second.rollback();
@@ -125,14 +129,14 @@ async fn transfer(
     };
     // Lock the accounts in a fixed order to avoid deadlocks.
     let (low, high) = (from.min(to), from.max(to));
-    let mut has = [0; 2];
-    for (has, number) in has.iter_mut().zip([low, high]) {
+    let mut balance = [0; 2];
+    for (balance, number) in balance.iter_mut().zip([low, high]) {
         let value = match locking {
             Locking::Optimistic => txn.get(account(number)).await,
             Locking::Pessimistic => txn.get_for_update(account(number)).await,
         };
         match value {
-            Ok(value) => *has = amount(&value.expect("account should exist")),
+            Ok(value) => *balance = amount(&value.expect("account should exist")),
             Err(error) => {
                 txn.rollback();
                 return Err(error);
@@ -140,8 +144,8 @@ async fn transfer(
         }
     }
     let change = if from == low { -money } else { money };
-    let now = [has[0] + change, has[1] - change];
-    if now.iter().any(|&has| has < 0) {
+    let now = [balance[0] + change, balance[1] - change];
+    if now.iter().any(|&balance| balance < 0) {
         txn.rollback();
         return Ok(false);
     }
@@ -157,7 +161,7 @@ fn next(state: &mut u64) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn money_is_moved_and_never_made() {
+async fn concurrent_transfers_preserve_total_balance() {
     let (cluster, txns) = txns(ApiMode::V1).await;
     let mut opening = txns.begin().await.unwrap();
     for number in 0..ACCOUNTS {
@@ -174,11 +178,11 @@ async fn money_is_moved_and_never_made() {
     }
 
     let mut clients = tokio::task::JoinSet::new();
-    for who in 0..6 {
-        let locking = if who % 2 == 0 { Locking::Optimistic } else { Locking::Pessimistic };
-        let txns = txns.clone().with_commit_mode(MODES[who % 3]);
+    for worker in 0..6 {
+        let locking = if worker % 2 == 0 { Locking::Optimistic } else { Locking::Pessimistic };
+        let txns = txns.clone().with_commit_mode(MODES[worker % 3]);
         clients.spawn(async move {
-            let mut random = who as u64;
+            let mut random = worker as u64;
             let (mut moved, mut conflicts) = (0, 0);
             while moved < 25 {
                 let from = next(&mut random) % ACCOUNTS;

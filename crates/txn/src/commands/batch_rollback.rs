@@ -22,14 +22,14 @@ pub struct BatchRollback {
 }
 
 impl Command for BatchRollback {
-    type Answer = ();
+    type Response = ();
 
     fn keys(&self) -> Vec<Bytes> {
         self.keys.clone()
     }
 
     fn bytes(&self) -> usize {
-        super::bytes_of_records(&self.keys)
+        super::write_records_size(&self.keys)
     }
 
     /// The rollback record is stored at `start_ts`, so no other transaction may choose that commit
@@ -58,7 +58,7 @@ pub(super) fn rollback(
 ) -> Result<()> {
     let foreign = match reader.load_lock(key)? {
         Some(lock) if lock.start_ts == start_ts => {
-            let is_protected = settle::decides(key, &lock);
+            let is_protected = settle::is_primary(key, &lock);
             return settle::rollback_lock(changes, reader, key, &lock, is_protected);
         }
         foreign => foreign,

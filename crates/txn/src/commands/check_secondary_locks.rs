@@ -34,7 +34,7 @@ pub struct SecondaryLocks {
 }
 
 impl Command for CheckSecondaryLocks {
-    type Answer = SecondaryLocks;
+    type Response = SecondaryLocks;
 
     fn keys(&self) -> Vec<Bytes> {
         self.keys.clone()
@@ -66,8 +66,9 @@ impl Command for CheckSecondaryLocks {
                         bytes += info.size();
                         locks.push(info);
                         if limits::MESSAGE_BYTES_MAX < bytes {
-                            let why = "the locks on these keys exceed the response size limit: check fewer keys per request";
-                            return Err(KeyError::InvalidRequest(why.to_owned()).into());
+                            let message = "the locks on these keys exceed the response size limit: check \
+                                 fewer keys per request";
+                            return Err(KeyError::InvalidRequest(message.to_owned()).into());
                         }
                         continue;
                     }

@@ -29,7 +29,7 @@ pub enum TtlRule {
 
 impl TtlRule {
     /// Returns true if `lock` has expired at `now`. Every lock is expired at `TimeStamp::MAX`.
-    pub fn is_over(self, lock: &Lock, now: TimeStamp) -> bool {
+    pub fn is_expired(self, lock: &Lock, now: TimeStamp) -> bool {
         let end = lock.start_ts.physical_ms().saturating_add(lock.ttl);
         match self {
             _ if now == TimeStamp::MAX => true,
@@ -104,14 +104,14 @@ impl TxnStatus {
         TxnStatus { action, ..TxnStatus::default() }
     }
 
-    fn under_way(key: &Key, lock: &Lock, action: TxnAction) -> TxnStatus {
+    fn in_flight(key: &Key, lock: &Lock, action: TxnAction) -> TxnStatus {
         let lock_ttl = lock.ttl;
         TxnStatus { lock_ttl, action, lock: Some(lock.info(key)), ..TxnStatus::default() }
     }
 }
 
 impl Command for CheckTxnStatus {
-    type Answer = TxnStatus;
+    type Response = TxnStatus;
 
     fn keys(&self) -> Vec<Bytes> {
         vec![self.primary.clone()]
@@ -127,9 +127,9 @@ impl Command for CheckTxnStatus {
         let key = Key::new(self.primary.clone());
         let status = match reader.load_lock(&key)? {
             Some(lock) if lock.start_ts == self.lock_ts => {
-                self.locked(&mut changes, &mut reader, &key, lock)?
+                self.check_locked(&mut changes, &mut reader, &key, lock)?
             }
-            foreign => self.missing(&mut changes, &mut reader, &key, foreign)?,
+            foreign => self.check_missing_lock(&mut changes, &mut reader, &key, foreign)?,
         };
         Ok(Outcome::new(changes, status))
     }
@@ -137,7 +137,7 @@ impl Command for CheckTxnStatus {
 
 impl CheckTxnStatus {
     /// Handles the case where the transaction holds a lock on the key.
-    fn locked(
+    fn check_locked(
         &self,
         changes: &mut Changes,
         reader: &mut Reader<'_>,
@@ -150,13 +150,13 @@ impl CheckTxnStatus {
                 // but the lock here names a different primary, so it must be left over from a
                 // failed locking attempt.
                 changes.delete_lock(key);
-                return self.missing(changes, reader, key, None);
+                return self.check_missing_lock(changes, reader, key, None);
             }
             return Err(KeyError::PrimaryMismatch(Box::new(lock.info(key))).into());
         }
         if lock.use_async_commit && !self.force_sync_commit {
             // The transaction may already be committed. Only its secondaries can tell.
-            return Ok(TxnStatus::under_way(key, &lock, TxnAction::None));
+            return Ok(TxnStatus::in_flight(key, &lock, TxnAction::None));
         }
         if lock.is_pessimistic() && lock.is_locked_with_conflict {
             // A force-locking request may have waited in the queue and acquired this lock after its
@@ -168,21 +168,21 @@ impl CheckTxnStatus {
                 return Ok(TxnStatus { commit_ts, ..TxnStatus::default() });
             }
         }
-        if self.ttl_rule.is_over(&lock, self.current_ts) {
+        if self.ttl_rule.is_expired(&lock, self.current_ts) {
             if lock.is_pessimistic() && self.resolving_pessimistic_lock {
                 changes.delete_lock(key);
                 return Ok(TxnStatus::ended(TxnAction::TtlExpirePessimisticRollback));
             }
-            let is_protected = lock.is_pessimistic() || settle::decides(key, &lock);
+            let is_protected = lock.is_pessimistic() || settle::is_primary(key, &lock);
             settle::rollback_lock(changes, reader, key, &lock, is_protected)?;
             return Ok(TxnStatus::ended(TxnAction::TtlExpireRollback));
         }
-        Ok(self.push(changes, key, lock))
+        Ok(self.push_min_commit_ts(changes, key, lock))
     }
 
     /// Handles a live transaction. If possible, pushes its `min_commit_ts` above the caller's
     /// timestamp, so that the caller can read past its locks.
-    fn push(&self, changes: &mut Changes, key: &Key, mut lock: Lock) -> TxnStatus {
+    fn push_min_commit_ts(&self, changes: &mut Changes, key: &Key, mut lock: Lock) -> TxnStatus {
         let caller = self.caller_start_ts;
         let can_be_pushed = lock.min_commit_ts != TimeStamp::ZERO && caller != TimeStamp::MAX;
         if can_be_pushed && lock.min_commit_ts <= caller {
@@ -195,14 +195,14 @@ impl CheckTxnStatus {
                 changes.put_lock(key, &lock);
             }
         }
-        let is_past =
+        let can_bypass =
             caller == TimeStamp::MAX || (caller != TimeStamp::ZERO && caller < lock.min_commit_ts);
-        let action = if is_past { TxnAction::MinCommitTsPushed } else { TxnAction::None };
-        TxnStatus::under_way(key, &lock, action)
+        let action = if can_bypass { TxnAction::MinCommitTsPushed } else { TxnAction::None };
+        TxnStatus::in_flight(key, &lock, action)
     }
 
     /// Handles the case where the transaction holds no lock on the key.
-    fn missing(
+    fn check_missing_lock(
         &self,
         changes: &mut Changes,
         reader: &mut Reader<'_>,

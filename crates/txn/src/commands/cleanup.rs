@@ -30,7 +30,7 @@ pub struct Cleanup {
 
 impl Command for Cleanup {
     /// The commit timestamp, or `None` if the transaction is rolled back.
-    type Answer = Option<TimeStamp>;
+    type Response = Option<TimeStamp>;
 
     fn keys(&self) -> Vec<Bytes> {
         vec![self.key.clone()]
@@ -48,13 +48,13 @@ impl Command for Cleanup {
         let key = Key::new(self.key.clone());
         let foreign = match reader.load_lock(&key)? {
             Some(lock) if lock.start_ts == self.start_ts => {
-                let is_over = self.current_ts == TimeStamp::ZERO
-                    || TtlRule::Tikv.is_over(&lock, self.current_ts);
-                if !is_over {
+                let is_expired = self.current_ts == TimeStamp::ZERO
+                    || TtlRule::Tikv.is_expired(&lock, self.current_ts);
+                if !is_expired {
                     return Err(KeyError::locked(lock.info(&key)).into());
                 }
                 if lock.use_async_commit
-                    && settle::decides(&key, &lock)
+                    && settle::is_primary(&key, &lock)
                     && lock.secondaries.is_empty()
                 {
                     // The only key of this async-commit transaction is prewritten, so the

@@ -30,14 +30,14 @@ pub struct Commit {
 impl Command for Commit {
     /// The actual commit timestamp, which can differ from the requested one if the transaction was
     /// already committed.
-    type Answer = TimeStamp;
+    type Response = TimeStamp;
 
     fn keys(&self) -> Vec<Bytes> {
         self.keys.clone()
     }
 
     fn bytes(&self) -> usize {
-        super::bytes_of_records(&self.keys)
+        super::write_records_size(&self.keys)
     }
 
     fn latest_ts(&self) -> Option<TimeStamp> {

@@ -22,7 +22,7 @@ pub struct DeleteKeys {
 
 impl Command for DeleteKeys {
     /// The keys that were not fully deleted, which the caller must submit again.
-    type Answer = Vec<Bytes>;
+    type Response = Vec<Bytes>;
 
     fn keys(&self) -> Vec<Bytes> {
         self.keys.clone()
@@ -43,10 +43,10 @@ impl Command for DeleteKeys {
             // Delete the oldest versions first, so that stopping at the limit never exposes a
             // hidden version. Each value is deleted together with its write record. A value without
             // a record either belongs to a lock or is orphaned.
-            let mut is_cut = false;
+            let mut hit_limit = false;
             for (commit_ts, write) in found.writes.iter().rev() {
-                is_cut = self.limit <= changes.len();
-                if is_cut {
+                hit_limit = self.limit <= changes.len();
+                if hit_limit {
                     break;
                 }
                 if found.values.iter().any(|(start_ts, _)| *start_ts == write.start_ts) {
@@ -60,7 +60,7 @@ impl Command for DeleteKeys {
             {
                 changes.delete_value(&key, *start_ts);
             }
-            if is_cut {
+            if hit_limit {
                 rest.push(key.user().clone());
             }
         }

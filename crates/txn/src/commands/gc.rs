@@ -23,7 +23,7 @@ pub struct Gc {
 
 impl Command for Gc {
     /// The keys that still have garbage, which the caller must submit again.
-    type Answer = Vec<Bytes>;
+    type Response = Vec<Bytes>;
 
     fn keys(&self) -> Vec<Bytes> {
         self.keys.clone()
@@ -34,7 +34,7 @@ impl Command for Gc {
         super::latest_written([self.safe_point])
     }
 
-    fn collects_below(&self) -> Option<TimeStamp> {
+    fn gc_safe_point(&self) -> Option<TimeStamp> {
         Some(self.safe_point)
     }
 

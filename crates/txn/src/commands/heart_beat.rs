@@ -25,7 +25,7 @@ pub struct TxnHeartBeat {
 
 impl Command for TxnHeartBeat {
     /// The lock's TTL after the heartbeat.
-    type Answer = u64;
+    type Response = u64;
 
     fn keys(&self) -> Vec<Bytes> {
         vec![self.primary.clone()]

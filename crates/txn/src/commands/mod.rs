@@ -37,10 +37,13 @@ pub use self::{
     gc::Gc,
     heart_beat::TxnHeartBeat,
     pessimistic_lock::{
-        LockedKey, PessimisticKey, PessimisticLock, PessimisticLockAnswer, WaitTimeout, WakeUpMode,
+        LockedKey, PessimisticKey, PessimisticLock, PessimisticLockResponse, WaitTimeout,
+        WakeUpMode,
     },
     pessimistic_rollback::PessimisticRollback,
-    prewrite::{AssertionLevel, Mutation, MutationOp, PessimisticAction, Prewrite, PrewriteAnswer},
+    prewrite::{
+        AssertionLevel, Mutation, MutationOp, PessimisticAction, Prewrite, PrewriteResponse,
+    },
     resolve_locks::ResolveLocks,
 };
 use crate::{Concurrency, changes::Changes, error::Result, layout::Key, write::Write};
@@ -52,19 +55,19 @@ pub struct Outcome<A> {
     /// write.
     pub changes: Vec<Modify>,
     /// The response to send once the changes are applied.
-    pub answer: A,
+    pub response: A,
 }
 
 impl<A> Outcome<A> {
-    pub(crate) fn new(changes: Changes, answer: A) -> Outcome<A> {
-        Outcome { changes: changes.into_modifies(), answer }
+    pub(crate) fn new(changes: Changes, response: A) -> Outcome<A> {
+        Outcome { changes: changes.into_modifies(), response }
     }
 }
 
 /// A transactional command that may write.
 pub trait Command {
     /// The command's response type.
-    type Answer;
+    type Response;
 
     /// Returns the user keys to latch. The latches are held from before the snapshot is taken until
     /// the changes are applied.
@@ -79,7 +82,7 @@ pub trait Command {
     /// Returns the start timestamp to check against the GC safe point, for commands that acquire
     /// locks. Below the safe point, GC may have removed the records that show that the transaction
     /// already ended.
-    fn begins_at(&self) -> Option<TimeStamp> {
+    fn start_ts_to_check(&self) -> Option<TimeStamp> {
         None
     }
 
@@ -90,7 +93,7 @@ pub trait Command {
     }
 
     /// Returns the safe point if the command removes versions that reads below it would need.
-    fn collects_below(&self) -> Option<TimeStamp> {
+    fn gc_safe_point(&self) -> Option<TimeStamp> {
         None
     }
 
@@ -102,7 +105,7 @@ pub trait Command {
 
     /// Returns true if the command adds data or locks. The other commands finish transactions or
     /// keep them alive, so a store accepts them even when its disk is almost full.
-    fn brings_data(&self) -> bool {
+    fn adds_data(&self) -> bool {
         false
     }
 
@@ -114,7 +117,7 @@ pub trait Command {
     }
 
     /// Returns the encoded keys of the in-memory locks that the command left in `memory`.
-    fn published(_answer: &Self::Answer) -> &[Bytes] {
+    fn published(_response: &Self::Response) -> &[Bytes] {
         &[]
     }
 
@@ -129,7 +132,8 @@ pub trait Command {
     ///
     /// Returns [`Error::Key`](crate::Error::Key) if the state of a key prevents the command.
     /// Nothing must be written in that case.
-    fn run(&self, snapshot: &dyn Snapshot, memory: &Concurrency) -> Result<Outcome<Self::Answer>>;
+    fn run(&self, snapshot: &dyn Snapshot, memory: &Concurrency)
+    -> Result<Outcome<Self::Response>>;
 }
 
 /// Deduplicates `keys`, preserving the order of first occurrence.
@@ -139,7 +143,7 @@ fn distinct(keys: &[Bytes]) -> impl Iterator<Item = Key> {
 }
 
 /// Returns the total size in bytes of one commit or rollback record for each of `keys`.
-fn bytes_of_records(keys: &[Bytes]) -> usize {
+fn write_records_size(keys: &[Bytes]) -> usize {
     let record = Write::rollback(TimeStamp::ZERO, false).encode().len();
     keys.iter().map(|key| key::encoded_len(key.len()) + VERSION_BYTES + record).sum()
 }

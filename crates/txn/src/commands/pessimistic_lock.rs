@@ -105,25 +105,25 @@ struct Newer {
 
 /// The response to [`PessimisticLock`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PessimisticLockAnswer {
+pub struct PessimisticLockResponse {
     /// One result per key, in request order.
     pub results: Vec<LockedKey>,
 }
 
 impl Command for PessimisticLock {
-    type Answer = PessimisticLockAnswer;
+    type Response = PessimisticLockResponse;
 
     fn keys(&self) -> Vec<Bytes> {
-        self.keys.iter().map(|wanted| wanted.key.clone()).collect()
+        self.keys.iter().map(|requested| requested.key.clone()).collect()
     }
 
     fn bytes(&self) -> usize {
         let lock = Lock::new(LockKind::Pessimistic, self.primary.clone(), self.start_ts, self.ttl);
         let lock = lock.encode().len();
-        self.keys.iter().map(|wanted| key::encoded_len(wanted.key.len()) + lock).sum()
+        self.keys.iter().map(|requested| key::encoded_len(requested.key.len()) + lock).sum()
     }
 
-    fn brings_data(&self) -> bool {
+    fn adds_data(&self) -> bool {
         true
     }
 
@@ -135,7 +135,7 @@ impl Command for PessimisticLock {
         super::latest(&[self.for_update_ts])
     }
 
-    fn begins_at(&self) -> Option<TimeStamp> {
+    fn start_ts_to_check(&self) -> Option<TimeStamp> {
         Some(self.start_ts)
     }
 
@@ -147,31 +147,32 @@ impl Command for PessimisticLock {
         &self,
         snapshot: &dyn Snapshot,
         _: &Concurrency,
-    ) -> Result<Outcome<PessimisticLockAnswer>> {
-        let refused = if self.wake_up_mode == WakeUpMode::ForceLock && 1 < self.keys.len() {
+    ) -> Result<Outcome<PessimisticLockResponse>> {
+        let problem = if self.wake_up_mode == WakeUpMode::ForceLock && 1 < self.keys.len() {
             "cannot lock more than one key per request in ForceLock mode"
         } else if self.lock_only_if_exists && !self.return_values {
             "cannot use lock_only_if_exists without return_values"
         } else {
             ""
         };
-        if !refused.is_empty() {
-            return Err(KeyError::InvalidRequest(refused.into()).into());
+        if !problem.is_empty() {
+            return Err(KeyError::InvalidRequest(problem.into()).into());
         }
         let mut reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         let mut results = Vec::with_capacity(self.keys.len());
         let mut bytes = 0;
-        for wanted in &self.keys {
-            let locked = self.lock(&mut changes, &mut reader, wanted)?;
+        for requested in &self.keys {
+            let locked = self.lock(&mut changes, &mut reader, requested)?;
             bytes += locked.value.as_ref().map_or(0, Bytes::len);
             results.push(locked);
-            if 1 < results.len() && limits::COMMAND_ANSWER_BYTES_MAX < bytes {
-                let why = "the values of these keys exceed the response size limit: lock fewer keys per request";
-                return Err(KeyError::InvalidRequest(why.to_owned()).into());
+            if 1 < results.len() && limits::COMMAND_RESPONSE_BYTES_MAX < bytes {
+                let message = "the values of these keys exceed the response size limit: lock fewer keys per \
+                     request";
+                return Err(KeyError::InvalidRequest(message.to_owned()).into());
             }
         }
-        Ok(Outcome::new(changes, PessimisticLockAnswer { results }))
+        Ok(Outcome::new(changes, PessimisticLockResponse { results }))
     }
 }
 
@@ -180,9 +181,9 @@ impl PessimisticLock {
         &self,
         changes: &mut Changes,
         reader: &mut Reader<'_>,
-        wanted: &PessimisticKey,
+        requested: &PessimisticKey,
     ) -> Result<LockedKey> {
-        let key = Key::new(wanted.key.clone());
+        let key = Key::new(requested.key.clone());
         match reader.load_lock(&key)? {
             Some(lock) if lock.start_ts != self.start_ts => {
                 Err(KeyError::locked(lock.info(&key)).into())
@@ -192,8 +193,8 @@ impl PessimisticLock {
                 self.start_ts
             ))
             .into()),
-            Some(lock) => self.lock_again(changes, reader, wanted, &key, lock),
-            None => self.lock_free(changes, reader, wanted, &key),
+            Some(lock) => self.lock_again(changes, reader, requested, &key, lock),
+            None => self.lock_unlocked_key(changes, reader, requested, &key),
         }
     }
 
@@ -203,7 +204,7 @@ impl PessimisticLock {
         &self,
         changes: &mut Changes,
         reader: &mut Reader<'_>,
-        wanted: &PessimisticKey,
+        requested: &PessimisticKey,
         key: &Key,
         mut lock: Lock,
     ) -> Result<LockedKey> {
@@ -228,15 +229,15 @@ impl PessimisticLock {
                 WakeUpMode::Normal => {}
             }
         }
-        self.result(reader, wanted, key, newer)
+        self.result(reader, requested, key, newer)
     }
 
     /// Handles a key that is not locked.
-    fn lock_free(
+    fn lock_unlocked_key(
         &self,
         changes: &mut Changes,
         reader: &mut Reader<'_>,
-        wanted: &PessimisticKey,
+        requested: &PessimisticKey,
         key: &Key,
     ) -> Result<LockedKey> {
         let start_ts = self.start_ts;
@@ -262,7 +263,7 @@ impl PessimisticLock {
                 newer = Some(found);
             }
         }
-        let result = self.result(reader, wanted, key, newer)?;
+        let result = self.result(reader, requested, key, newer)?;
         if self.lock_only_if_exists && !result.exists {
             return match newer {
                 // No lock is taken, so the response cannot report "locked with conflict".
@@ -301,7 +302,7 @@ impl PessimisticLock {
     fn result(
         &self,
         reader: &mut Reader<'_>,
-        wanted: &PessimisticKey,
+        requested: &PessimisticKey,
         key: &Key,
         newer: Option<Newer>,
     ) -> Result<LockedKey> {
@@ -313,10 +314,10 @@ impl PessimisticLock {
         if self.return_values || newer.is_some() {
             result.value = reader.get(key, as_of)?;
             result.exists = result.value.is_some();
-        } else if self.check_existence || wanted.should_not_exist {
+        } else if self.check_existence || requested.should_not_exist {
             result.exists = reader.exists(key, as_of)?;
         }
-        if wanted.should_not_exist && result.exists {
+        if requested.should_not_exist && result.exists {
             return Err(match newer {
                 // The key exists in a version that the client has not seen, so report a conflict
                 // and let the client retry.

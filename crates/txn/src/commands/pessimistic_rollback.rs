@@ -25,7 +25,7 @@ pub struct PessimisticRollback {
 
 impl PessimisticRollback {
     /// Returns true if this command would remove `lock`.
-    pub fn is_for(&self, lock: &Lock) -> bool {
+    pub fn matches(&self, lock: &Lock) -> bool {
         lock.is_pessimistic()
             && lock.start_ts == self.start_ts
             && lock.for_update_ts <= self.for_update_ts
@@ -33,7 +33,7 @@ impl PessimisticRollback {
 }
 
 impl Command for PessimisticRollback {
-    type Answer = ();
+    type Response = ();
 
     fn keys(&self) -> Vec<Bytes> {
         self.keys.clone()
@@ -43,7 +43,7 @@ impl Command for PessimisticRollback {
         let reader = Reader::new(snapshot);
         let mut changes = Changes::new();
         for key in distinct(&self.keys) {
-            if reader.load_lock(&key)?.is_some_and(|lock| self.is_for(&lock)) {
+            if reader.load_lock(&key)?.is_some_and(|lock| self.matches(&lock)) {
                 changes.delete_lock(&key);
             }
         }

@@ -126,7 +126,7 @@ pub struct Prewrite {
 
 /// The response to [`Prewrite`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PrewriteAnswer {
+pub struct PrewriteResponse {
     /// Either the conflicting locks or a single other error. Empty on success. Nothing is written
     /// if there is an error.
     pub errors: Vec<KeyError>,
@@ -142,7 +142,7 @@ pub struct PrewriteAnswer {
 }
 
 impl Command for Prewrite {
-    type Answer = PrewriteAnswer;
+    type Response = PrewriteResponse;
 
     fn keys(&self) -> Vec<Bytes> {
         self.mutations.iter().map(|mutation| mutation.key.clone()).collect()
@@ -157,7 +157,7 @@ impl Command for Prewrite {
     }
 
     /// A delete-only prewrite adds locks, but it ultimately frees more space than it uses.
-    fn brings_data(&self) -> bool {
+    fn adds_data(&self) -> bool {
         self.mutations.iter().any(|mutation| mutation.op != MutationOp::Del)
     }
 
@@ -168,7 +168,7 @@ impl Command for Prewrite {
         if is_read { super::latest(&[self.start_ts]) } else { None }
     }
 
-    fn begins_at(&self) -> Option<TimeStamp> {
+    fn start_ts_to_check(&self) -> Option<TimeStamp> {
         Some(self.start_ts)
     }
 
@@ -180,47 +180,48 @@ impl Command for Prewrite {
         self.use_async_commit || self.try_one_pc
     }
 
-    fn published(answer: &PrewriteAnswer) -> &[Bytes] {
-        &answer.memory_locks
+    fn published(response: &PrewriteResponse) -> &[Bytes] {
+        &response.memory_locks
     }
 
     fn run(
         &self,
         snapshot: &dyn Snapshot,
         memory: &Concurrency,
-    ) -> Result<Outcome<PrewriteAnswer>> {
-        let wished = match (self.try_one_pc, self.use_async_commit) {
+    ) -> Result<Outcome<PrewriteResponse>> {
+        let requested_mode = match (self.try_one_pc, self.use_async_commit) {
             (true, _) => Mode::OnePhase,
             (false, true) => Mode::Async,
             (false, false) => Mode::TwoPhase,
         };
-        for mode in [wished, Mode::TwoPhase] {
+        for mode in [requested_mode, Mode::TwoPhase] {
             let mut attempt = Attempt::new(self, mode, snapshot, memory);
             let end = attempt.run();
             let Attempt { changes, published, commit_ts, locked, .. } = attempt;
             if matches!(end, Ok(End::Prewritten)) && locked.is_empty() {
-                let mut answer = PrewriteAnswer { memory_locks: published, ..Default::default() };
+                let mut response =
+                    PrewriteResponse { memory_locks: published, ..Default::default() };
                 match mode {
                     Mode::TwoPhase => {}
-                    Mode::Async => answer.min_commit_ts = commit_ts,
-                    Mode::OnePhase => answer.one_pc_commit_ts = commit_ts,
+                    Mode::Async => response.min_commit_ts = commit_ts,
+                    Mode::OnePhase => response.one_pc_commit_ts = commit_ts,
                 }
-                return Ok(Outcome::new(changes, answer));
+                return Ok(Outcome::new(changes, response));
             }
             memory.release(&published);
-            let mut answer = PrewriteAnswer::default();
+            let mut response = PrewriteResponse::default();
             match end {
                 Ok(End::FallBack) => continue,
-                Ok(End::Prewritten) => answer.errors = locked,
-                Ok(End::Committed(at)) => match wished {
+                Ok(End::Prewritten) => response.errors = locked,
+                Ok(End::Committed(at)) => match requested_mode {
                     Mode::TwoPhase => {}
-                    Mode::Async => answer.min_commit_ts = at,
-                    Mode::OnePhase => answer.one_pc_commit_ts = at,
+                    Mode::Async => response.min_commit_ts = at,
+                    Mode::OnePhase => response.one_pc_commit_ts = at,
                 },
-                Err(Error::Key(error)) => answer.errors = vec![error],
+                Err(Error::Key(error)) => response.errors = vec![error],
                 Err(error) => return Err(error),
             }
-            return Ok(Outcome::new(Changes::new(), answer));
+            return Ok(Outcome::new(Changes::new(), response));
         }
         unreachable!("a 2PC prewrite needs no commit timestamp and cannot fall back")
     }
@@ -311,7 +312,7 @@ impl<'a> Attempt<'a> {
                 Err(Error::Key(error)) => error,
                 Err(error) => return Err(error),
             };
-            if self.may_come_from_a_commit(&error)
+            if self.may_be_already_committed(&error)
                 && !mutant!("txn_retry_commits_again")
                 && let Some(at) = self.reader.txn_record(&key, self.request.start_ts)?.commit_ts()
             {
@@ -341,19 +342,19 @@ impl<'a> Attempt<'a> {
             // No key was locked, but the transaction must still commit above all earlier reads.
             let max_ts = self.memory.max_ts();
             self.commit_ts = self.earliest_commit(max_ts, TimeStamp::ZERO, TimeStamp::ZERO);
-            if self.is_too_late(self.commit_ts) {
+            if self.exceeds_max_commit_ts(self.commit_ts) {
                 return Ok(End::FallBack);
             }
         }
         let one_phase = std::mem::take(&mut self.one_phase);
         one_phase.into_iter().for_each(|(key, lock, was_locked)| {
-            self.commit_at_once(&key, lock, was_locked);
+            self.commit_one_phase(&key, lock, was_locked);
         });
         Ok(End::Prewritten)
     }
 
     /// Returns true if `error` could be caused by this transaction having already committed.
-    fn may_come_from_a_commit(&self, error: &KeyError) -> bool {
+    fn may_be_already_committed(&self, error: &KeyError) -> bool {
         match error {
             KeyError::WriteConflict { conflict_commit_ts, .. } => {
                 self.request.start_ts < *conflict_commit_ts
@@ -368,20 +369,19 @@ impl<'a> Attempt<'a> {
     fn prewrite(&mut self, index: usize, mutation: &Mutation, key: &Key) -> Result<()> {
         if mutation.op == MutationOp::CheckNotExists && self.request.is_pessimistic() {
             return Err(KeyError::InvalidRequest(
-                "cannot prewrite a CheckNotExists mutation in a pessimistic transaction"
-                    .into(),
+                "cannot prewrite a CheckNotExists mutation in a pessimistic transaction".into(),
             )
             .into());
         }
         let found = self.check_lock(index, mutation, key)?;
         if let Found::Prewritten(lock) = &found {
-            return self.again(lock);
+            return self.handle_duplicate(lock);
         }
         let skips_check = self.request.skips_check(mutation);
         let newest = match (skips_check, &found) {
             (false, _) => self.check_newer(mutation, key)?,
             (true, Found::Free) => {
-                self.check_own(key)?;
+                self.check_not_ended(key)?;
                 None
             }
             (true, _) => None,
@@ -422,7 +422,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Handles a key that this transaction has already prewritten.
-    fn again(&mut self, lock: &Lock) -> Result<()> {
+    fn handle_duplicate(&mut self, lock: &Lock) -> Result<()> {
         match self.mode {
             Mode::TwoPhase => Ok(()),
             Mode::Async if lock.use_async_commit => {
@@ -430,7 +430,7 @@ impl<'a> Attempt<'a> {
                 Ok(())
             }
             // An earlier request fell back to 2PC, so this one must too.
-            Mode::Async | Mode::OnePhase => Err(self.too_late(lock.min_commit_ts)),
+            Mode::Async | Mode::OnePhase => Err(self.commit_ts_too_large(lock.min_commit_ts)),
         }
     }
 
@@ -472,7 +472,8 @@ impl<'a> Attempt<'a> {
         }
         if !request.is_pessimistic() {
             return Err(KeyError::InvalidRequest(format!(
-                "cannot prewrite optimistically: transaction {} holds a pessimistic lock on the key",
+                "cannot prewrite optimistically: transaction {} holds a pessimistic lock on the \
+                 key",
                 request.start_ts
             ))
             .into());
@@ -489,7 +490,7 @@ impl<'a> Attempt<'a> {
     /// Checks that the transaction has not already committed or rolled back on `key`, so that a
     /// delayed request cannot revive it. Used instead of `check_newer` when the conflict check is
     /// skipped.
-    fn check_own(&mut self, key: &Key) -> Result<()> {
+    fn check_not_ended(&mut self, key: &Key) -> Result<()> {
         let start_ts = self.request.start_ts;
         let record = self.reader.txn_record(key, start_ts)?;
         if matches!(record, TxnRecord::None { .. }) {
@@ -514,7 +515,7 @@ impl<'a> Attempt<'a> {
             let commit_ts = *commit_ts;
             let conflict = |reason| request.conflict(key, (write.start_ts, commit_ts), reason);
             if commit_ts == start_ts
-                && write.tells_rollback()
+                && write.has_rollback()
                 && !mutant!("txn_own_rollback_is_overlooked")
             {
                 return Err(conflict(ConflictReason::SelfRolledBack).into());
@@ -605,12 +606,12 @@ impl<'a> Attempt<'a> {
         TimeStamp(seen.0.saturating_add(1)).max(lock_min).max(self.request.min_commit_ts)
     }
 
-    fn is_too_late(&self, commit_ts: TimeStamp) -> bool {
+    fn exceeds_max_commit_ts(&self, commit_ts: TimeStamp) -> bool {
         let max = self.request.max_commit_ts;
         max != TimeStamp::ZERO && max < commit_ts
     }
 
-    fn too_late(&self, min_commit_ts: TimeStamp) -> Error {
+    fn commit_ts_too_large(&self, min_commit_ts: TimeStamp) -> Error {
         let start_ts = self.request.start_ts;
         KeyError::CommitTsTooLarge { start_ts, min_commit_ts }.into()
     }
@@ -639,8 +640,8 @@ impl<'a> Attempt<'a> {
             lock = self.memory.publish(key, |max_ts| {
                 let (own, for_update_ts) = (lock.min_commit_ts, lock.for_update_ts);
                 lock.min_commit_ts = self.earliest_commit(max_ts, own, for_update_ts);
-                match self.is_too_late(lock.min_commit_ts) {
-                    true => Err(self.too_late(lock.min_commit_ts)),
+                match self.exceeds_max_commit_ts(lock.min_commit_ts) {
+                    true => Err(self.commit_ts_too_large(lock.min_commit_ts)),
                     false => Ok(lock),
                 }
             })?;
@@ -655,7 +656,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// Writes the 1PC commit record for `lock`, and removes the pessimistic lock if there is one.
-    fn commit_at_once(&mut self, key: &Key, lock: Lock, was_locked: bool) {
+    fn commit_one_phase(&mut self, key: &Key, lock: Lock, was_locked: bool) {
         let Some(kind) = lock.write_kind() else { return };
         let write = Write {
             short_value: lock.short_value,

@@ -26,14 +26,14 @@ pub struct ResolveLocks {
 
 impl Command for ResolveLocks {
     /// The number of locks that were resolved.
-    type Answer = usize;
+    type Response = usize;
 
     fn keys(&self) -> Vec<Bytes> {
         self.keys.clone()
     }
 
     fn bytes(&self) -> usize {
-        super::bytes_of_records(&self.keys)
+        super::write_records_size(&self.keys)
     }
 
     /// Returns the highest commit timestamp in the request.
@@ -50,7 +50,7 @@ impl Command for ResolveLocks {
             match self.txns.get(&lock.start_ts) {
                 None => continue,
                 Some(&TimeStamp::ZERO) => {
-                    let is_protected = settle::decides(&key, &lock);
+                    let is_protected = settle::is_primary(&key, &lock);
                     settle::rollback_lock(&mut changes, &mut reader, &key, &lock, is_protected)?;
                 }
                 Some(&commit_ts) => {

@@ -17,7 +17,8 @@ pub(super) fn check_commit_ts(start_ts: TimeStamp, commit_ts: TimeStamp) -> Resu
         return Ok(());
     }
     Err(KeyError::InvalidRequest(format!(
-        "cannot commit transaction {start_ts} at {commit_ts}: commit_ts must be greater than start_ts"
+        "cannot commit transaction {start_ts} at {commit_ts}: commit_ts must be greater than \
+         start_ts"
     )))
 }
 
@@ -40,8 +41,8 @@ pub(super) fn commit_lock(
         }
         .into());
     }
-    let is_forgotten = lock.kind == LockKind::Lock && mutant!("txn_lock_leaves_no_record");
-    if let Some(kind) = lock.write_kind().filter(|_| !is_forgotten) {
+    let skips_record = lock.kind == LockKind::Lock && mutant!("txn_lock_leaves_no_record");
+    if let Some(kind) = lock.write_kind().filter(|_| !skips_record) {
         let write = Write {
             short_value: lock.short_value,
             // This record overwrites the rollback record of any transaction that started at
@@ -82,7 +83,7 @@ pub(super) fn rollback_lock(
 
 /// Returns true if `lock` is the primary lock. Its rollback record must be protected, because it
 /// decides the transaction.
-pub(super) fn decides(key: &Key, lock: &Lock) -> bool {
+pub(super) fn is_primary(key: &Key, lock: &Lock) -> bool {
     lock.primary == key.user()
 }
 

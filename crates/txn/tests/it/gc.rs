@@ -1,6 +1,6 @@
 //! Tests which versions GC removes and keeps, and the paged scans for garbage and locks.
 
-use engine::Family;
+use engine::ColumnFamily;
 use txn::{Lock, LockKind, Write, WriteKind, commands::Gc, find_locks, gc::find_garbage};
 use types::{Bytes, KeyRange};
 
@@ -23,17 +23,20 @@ fn versions() -> Store {
 }
 
 #[test]
-fn the_newest_version_under_the_safe_point_stays() {
+fn keeps_newest_version_below_safe_point() {
     let mut store = versions();
     assert_eq!(gc(&mut store, &["k"], 16, 100), list::<&str>([]));
-    assert_eq!((store.got("k", 16), store.got("k", 20)), (Some(bytes("old")), Some(bytes("new"))));
-    assert_eq!((store.len(Family::Write), store.len(Family::Default)), (2, 0));
+    assert_eq!(
+        (store.must_get("k", 16), store.must_get("k", 20)),
+        (Some(bytes("old")), Some(bytes("new")))
+    );
+    assert_eq!((store.len(ColumnFamily::Write), store.len(ColumnFamily::Default)), (2, 0));
     assert_eq!(gc(&mut store, &["k"], 20, 100), list::<&str>([]));
     assert_eq!(store.all().len(), 1);
 }
 
 #[test]
-fn nothing_above_the_safe_point_is_touched() {
+fn keeps_versions_above_safe_point() {
     let mut store = versions();
     let before = store.all();
     gc(&mut store, &["k"], 4, 100);
@@ -43,13 +46,17 @@ fn nothing_above_the_safe_point_is_touched() {
 }
 
 #[test]
-fn a_deletion_goes_with_what_it_hides_and_never_before_it() {
+fn removes_delete_record_after_older_versions() {
     for limit in 1..8 {
         let mut store = versions();
         store.put_write("k", 30, &Write::new(WriteKind::Delete, ts(29)));
         loop {
             let rest = gc(&mut store, &["k"], 40, limit);
-            assert_eq!(store.got("k", 40), None, "deleted key became visible with limit {limit}");
+            assert_eq!(
+                store.must_get("k", 40),
+                None,
+                "deleted key became visible with limit {limit}"
+            );
             if rest.is_empty() {
                 break;
             }
@@ -60,7 +67,7 @@ fn a_deletion_goes_with_what_it_hides_and_never_before_it() {
 }
 
 #[test]
-fn keys_with_garbage_are_found_page_by_page() {
+fn find_garbage_paginates() {
     let store = versions();
     store.put_write("a", 5, &put_record(4, "only"));
     store.put_write("b", 5, &Write::new(WriteKind::Delete, ts(4)));
@@ -77,11 +84,15 @@ fn keys_with_garbage_are_found_page_by_page() {
     }
     assert_eq!(found, list(["b", "k", "m"]));
     let (keys, rest) = find_garbage(snapshot.as_ref(), &KeyRange::all(), ts(16), 10, 1).unwrap();
-    assert_eq!((keys, rest), (list::<&str>([]), Some(bytes("b"))), "the page should end at the scan limit");
+    assert_eq!(
+        (keys, rest),
+        (list::<&str>([]), Some(bytes("b"))),
+        "the page should end at the scan limit"
+    );
 }
 
 #[test]
-fn locks_are_found_page_by_page() {
+fn find_locks_paginates() {
     let store = Store::new();
     for (key, start_ts) in [("a", 5), ("b", 6), ("c", 5), ("d", 50)] {
         store.put_lock(key, &Lock::new(LockKind::Put, key, ts(start_ts), 1));
@@ -94,6 +105,10 @@ fn locks_are_found_page_by_page() {
     };
     assert_eq!(find(&KeyRange::all(), 2), (list(["a", "b"]), Some(bytes("c"))));
     assert_eq!(find(&KeyRange::new("c", ""), 2), (list(["c"]), None));
-    assert_eq!(find(&KeyRange::new("a", "b"), 2), (list(["a"]), None), "the end key should be excluded");
+    assert_eq!(
+        find(&KeyRange::new("a", "b"), 2),
+        (list(["a"]), None),
+        "the end key should be excluded"
+    );
     assert_eq!(find(&KeyRange::new("c", "a"), 2), (list::<&str>([]), None));
 }

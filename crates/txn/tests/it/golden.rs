@@ -29,7 +29,7 @@
 //! | `… later`, `arrive` | `later` runs a command but leaves its changes pending, as if in the Raft log; `arrive` applies them |
 
 mod arguments;
-mod draw;
+mod format;
 
 use std::path::Path;
 
@@ -54,10 +54,10 @@ use arguments::{Arguments, Fallible, parse_ts};
 fn scripts() {
     let mut scripts = Vec::new();
     for entry in std::fs::read_dir("tests/golden").unwrap() {
-        let folder = entry.unwrap().path();
-        if folder.is_dir() {
-            let folder = std::fs::read_dir(folder).unwrap();
-            scripts.extend(folder.map(|entry| entry.unwrap().path()));
+        let dir = entry.unwrap().path();
+        if dir.is_dir() {
+            let dir = std::fs::read_dir(dir).unwrap();
+            scripts.extend(dir.map(|entry| entry.unwrap().path()));
         }
     }
     scripts.sort();
@@ -69,7 +69,11 @@ fn scripts() {
 
 fn run(script: &Path) {
     let text = std::fs::read_to_string(script).unwrap();
-    assert!(text.starts_with("# "), "{} should start with a comment that states its property", script.display());
+    assert!(
+        text.starts_with("# "),
+        "{} should start with a comment that states its property",
+        script.display()
+    );
     // Print the path, so that it appears above the diff if the script fails.
     println!("{}", script.display());
     goldenscript::run(&mut Script::default(), script).unwrap();
@@ -80,9 +84,9 @@ struct Script {
     store: Store,
     /// The command whose changes are not yet applied: its latched keys, its changes and its
     /// in-memory locks.
-    on_its_way: Option<(Vec<Bytes>, Vec<Modify>, Vec<Bytes>)>,
+    pending: Option<(Vec<Bytes>, Vec<Modify>, Vec<Bytes>)>,
     /// True if the current command has the `later` flag, which defers applying its changes.
-    is_late: bool,
+    defer_apply: bool,
 }
 
 impl Runner for Script {
@@ -90,12 +94,12 @@ impl Runner for Script {
 
     fn run(&mut self, line: &Self::Command, _: &goldenscript::Context) -> Fallible<String> {
         let mut args = Arguments::new(&line.args);
-        self.is_late = args.flag("later");
-        let answer = self.execute(&line.name, &mut args)?;
+        self.defer_apply = args.flag("later");
+        let response = self.execute(&line.name, &mut args)?;
         args.finish()?;
-        let space = if answer.starts_with('\n') { "" } else { " " };
-        let shown = format!("{line} →{space}{answer}");
-        Ok(if answer.is_empty() { String::new() } else { format!("{}\n", shown.trim_end()) })
+        let space = if response.starts_with('\n') { "" } else { " " };
+        let shown = format!("{line} →{space}{response}");
+        Ok(if response.is_empty() { String::new() } else { format!("{}\n", shown.trim_end()) })
     }
 }
 
@@ -106,23 +110,23 @@ impl Script {
             "get" | "batch-get" | "scan" => self.read(name, args),
             "prewrite" => {
                 let command = prewrite(args)?;
-                self.decide(&command, |answer| draw::prewritten(&answer))
+                self.run_command(&command, |response| format::prewritten(&response))
             }
             "commit" => {
                 let missing_is_success = args.flag("missing-is-success");
                 let (start_ts, commit_ts) = (args.ts()?, args.ts()?);
                 let command = Commit { keys: args.keys(), start_ts, commit_ts, missing_is_success };
-                self.decide(&command, draw::committed)
+                self.run_command(&command, format::committed)
             }
             "rollback" => {
                 let start_ts = args.ts()?;
-                self.decide(&BatchRollback { keys: args.keys(), start_ts }, |()| "ok".into())
+                self.run_command(&BatchRollback { keys: args.keys(), start_ts }, |()| "ok".into())
             }
             "cleanup" => {
                 let current_ts = args.ts_option("now")?;
                 let start_ts = args.ts()?;
                 let command = Cleanup { key: args.key()?, start_ts, current_ts };
-                self.decide(&command, |at| at.map_or("rolled back".into(), draw::committed))
+                self.run_command(&command, |at| at.map_or("rolled back".into(), format::committed))
             }
             "check-txn-status" => {
                 let command = CheckTxnStatus {
@@ -136,41 +140,43 @@ impl Script {
                     primary: args.key()?,
                     ..CheckTxnStatus::default()
                 };
-                self.decide(&command, |status| draw::status(&status))
+                self.run_command(&command, |status| format::status(&status))
             }
             "check-secondary-locks" => {
                 let start_ts = args.ts()?;
                 let command = CheckSecondaryLocks { keys: args.keys(), start_ts };
-                self.decide(&command, |found| draw::secondaries(&found))
+                self.run_command(&command, |found| format::secondaries(&found))
             }
             "resolve" => {
                 let txns = [(args.ts()?, args.ts()?)].into();
-                self.decide(&ResolveLocks { keys: args.keys(), txns }, resolved)
+                self.run_command(&ResolveLocks { keys: args.keys(), txns }, resolved)
             }
             "resolve-all" => self.resolve_all(args),
             "heart-beat" => {
                 let advise_ttl = args.number("ttl", 0)?;
                 let command =
                     TxnHeartBeat { start_ts: args.ts()?, primary: args.key()?, advise_ttl };
-                self.decide(&command, |ttl| format!("ttl {ttl}"))
+                self.run_command(&command, |ttl| format!("ttl {ttl}"))
             }
             "pessimistic-lock" => {
                 let command = pessimistic_lock(args)?;
-                let asked = command.return_values || command.check_existence;
+                let wants_details = command.return_values || command.check_existence;
                 let keys = command.keys();
-                self.decide(&command, |answer| draw::locked_keys(&keys, &answer.results, asked))
+                self.run_command(&command, |response| {
+                    format::locked_keys(&keys, &response.results, wants_details)
+                })
             }
             "pessimistic-rollback" => {
                 let (start_ts, for_update_ts) = (args.ts()?, args.ts()?);
                 let mut command =
                     PessimisticRollback { keys: args.keys(), start_ts, for_update_ts };
                 if command.keys.is_empty() {
-                    let is_meant = |lock: &txn::Lock| command.is_for(lock);
+                    let filter = |lock: &txn::Lock| command.matches(lock);
                     let snapshot = self.store.snapshot();
-                    let (locks, _) = find_locks(&*snapshot, &KeyRange::all(), is_meant, 100)?;
+                    let (locks, _) = find_locks(&*snapshot, &KeyRange::all(), filter, 100)?;
                     command.keys = locks.into_iter().map(|(key, _)| key).collect();
                 }
-                self.decide(&command, |()| "ok".into())
+                self.run_command(&command, |()| "ok".into())
             }
             "scan-lock" => self.scan_lock(args),
             "gc" => {
@@ -178,64 +184,64 @@ impl Script {
                 let safe_point = args.ts()?;
                 let snapshot = self.store.snapshot();
                 let (keys, _) = find_garbage(&*snapshot, &range, safe_point, 100, 1000)?;
-                self.decide(&Gc { keys, safe_point, limit }, unfinished)
+                self.run_command(&Gc { keys, safe_point, limit }, unfinished)
             }
             "delete-keys" => {
                 let (range, limit) = (args.range(), args.number("limit", 100)? as usize);
                 let keys = find_keys(&*self.store.snapshot(), &range, 100)?;
-                self.decide(&DeleteKeys { keys, limit }, unfinished)
+                self.run_command(&DeleteKeys { keys, limit }, unfinished)
             }
             "records" => self.records(&args.key()?),
             "find-txn" => {
                 let snapshot = self.store.snapshot();
                 let (key, _) = find_txn(&*snapshot, &KeyRange::all(), args.ts()?, 1000)?;
-                Ok(draw::value(key.as_ref()))
+                Ok(format::value(key.as_ref()))
             }
-            "max-ts" => Ok(draw::ts(self.store.memory.max_ts())),
+            "max-ts" => Ok(format::ts(self.store.memory.max_ts())),
             "arrive" => {
                 let (_, changes, published) =
-                    self.on_its_way.take().ok_or("no pending command to apply")?;
+                    self.pending.take().ok_or("no pending command to apply")?;
                 self.store.apply(&changes);
                 self.store.memory.release(&published);
-                Ok(format!("ok\n{}", draw::changes(&changes)?))
+                Ok(format!("ok\n{}", format::changes(&changes)?))
             }
             _ => Err("unknown command".into()),
         }
     }
 
     /// Runs a write command, and formats its response and its changes.
-    fn decide<C: Command>(
+    fn run_command<C: Command>(
         &mut self,
         command: &C,
-        show: impl FnOnce(C::Answer) -> String,
+        show: impl FnOnce(C::Response) -> String,
     ) -> Fallible<String> {
         let keys = command.keys();
-        if let Some((latched, _, _)) = &self.on_its_way
-            && (self.is_late || keys.iter().any(|key| latched.contains(key)))
+        if let Some((latched, _, _)) = &self.pending
+            && (self.defer_apply || keys.iter().any(|key| latched.contains(key)))
         {
             return Err("command would block on the pending command".into());
         }
-        let outcome = match self.store.decide(command) {
+        let outcome = match self.store.evaluate(command) {
             Ok(outcome) => outcome,
-            Err(Error::Key(error)) => return Ok(draw::error(&error)),
+            Err(Error::Key(error)) => return Ok(format::error(&error)),
             Err(error) => return Err(error.into()),
         };
-        let published = C::published(&outcome.answer).to_vec();
-        let answer = show(outcome.answer);
-        if self.is_late {
-            self.on_its_way = Some((keys, outcome.changes, published));
-            return Ok(answer);
+        let published = C::published(&outcome.response).to_vec();
+        let response = show(outcome.response);
+        if self.defer_apply {
+            self.pending = Some((keys, outcome.changes, published));
+            return Ok(response);
         }
         self.store.apply(&outcome.changes);
         self.store.memory.release(&published);
-        Ok(format!("{answer}\n{}", draw::changes(&outcome.changes)?))
+        Ok(format!("{response}\n{}", format::changes(&outcome.changes)?))
     }
 
     fn given(&mut self, args: &mut Arguments<'_>) -> Fallible<String> {
         let (start_ts, commit_ts) = (args.ts()?, args.ts()?);
         let mutations = args.mutations()?;
         let keys: Vec<Bytes> = mutations.iter().map(|mutation| mutation.key.clone()).collect();
-        self.store.prewritten(&Prewrite {
+        self.store.must_prewrite(&Prewrite {
             primary: keys.first().ok_or("`given` requires at least one key")?.clone(),
             mutations,
             start_ts,
@@ -272,26 +278,26 @@ impl Script {
             _ => keys.iter().try_for_each(|key| self.store.memory.check_key(key, &read)),
         };
         if let Err(error) = in_memory {
-            return Ok(format!("{}, in memory", draw::error(&error)));
+            return Ok(format!("{}, in memory", format::error(&error)));
         }
         let snapshot = self.store.snapshot();
         if name == "scan" {
-            return Ok(draw::pairs(&read.scan(&*snapshot, &range, &options)?, key_only));
+            return Ok(format::pairs(&read.scan(&*snapshot, &range, &options)?, key_only));
         }
         if name == "batch-get" {
             let found = read.batch_get(&*snapshot, &keys)?.into_iter();
             let pairs: Vec<_> = found
                 .map(|(key, found)| found.map(|(_, value)| txn::KvPair { key, value }))
                 .collect();
-            return Ok(draw::pairs(&pairs, false));
+            return Ok(format::pairs(&pairs, false));
         }
         let [key] = &keys[..] else { return Err("`get` requires exactly one key".into()) };
         match read.find(&*snapshot, key) {
             Ok(Some((at, value))) if with_commit_ts => {
-                Ok(format!("{} since {}", draw::value(Some(&value)), draw::ts(at)))
+                Ok(format!("{} since {}", format::value(Some(&value)), format::ts(at)))
             }
-            Ok(found) => Ok(draw::value(found.map(|(_, value)| value).as_ref())),
-            Err(Error::Key(error)) => Ok(draw::error(&error)),
+            Ok(found) => Ok(format::value(found.map(|(_, value)| value).as_ref())),
+            Err(Error::Key(error)) => Ok(format::error(&error)),
             Err(error) => Err(error.into()),
         }
     }
@@ -306,10 +312,10 @@ impl Script {
             txns.insert(parse_ts(start_ts)?, parse_ts(commit_ts)?);
         }
         let snapshot = self.store.snapshot();
-        let is_meant = |lock: &txn::Lock| txns.contains_key(&lock.start_ts);
-        let (locks, _) = find_locks(&*snapshot, &KeyRange::all(), is_meant, 100)?;
+        let filter = |lock: &txn::Lock| txns.contains_key(&lock.start_ts);
+        let (locks, _) = find_locks(&*snapshot, &KeyRange::all(), filter, 100)?;
         let keys = locks.into_iter().map(|(key, _)| key).collect();
-        self.decide(&ResolveLocks { keys, txns }, resolved)
+        self.run_command(&ResolveLocks { keys, txns }, resolved)
     }
 
     fn scan_lock(&self, args: &mut Arguments<'_>) -> Fallible<String> {
@@ -317,28 +323,29 @@ impl Script {
         let max_version = args.ts()?;
         self.store.memory.raise_max_ts(max_version);
         if let Err(error) = self.store.memory.check_no_lock(&range, max_version) {
-            return Ok(format!("{}, in memory", draw::error(&error)));
+            return Ok(format!("{}, in memory", format::error(&error)));
         }
-        let is_meant = |lock: &txn::Lock| lock.start_ts <= max_version;
-        let (locks, next) = find_locks(&*self.store.snapshot(), &range, is_meant, limit)?;
+        let filter = |lock: &txn::Lock| lock.start_ts <= max_version;
+        let (locks, next) = find_locks(&*self.store.snapshot(), &range, filter, limit)?;
         let mut shown: Vec<_> = locks
             .into_iter()
-            .map(|(key, lock)| draw::lock_info(&lock.info(&Key::new(key))))
+            .map(|(key, lock)| format::lock_info(&lock.info(&Key::new(key))))
             .collect();
-        shown.extend(next.map(|next| format!("more from {} on", draw::text(&next))));
+        shown.extend(next.map(|next| format!("more from {} on", format::text(&next))));
         Ok(if shown.is_empty() { "nothing".into() } else { shown.join("; ") })
     }
 
     fn records(&self, key: &Bytes) -> Fallible<String> {
         let found = records_of(&*self.store.snapshot(), key)?;
         let mut lines = vec![String::new()];
-        lines.extend(found.lock.iter().map(|lock| format!("lock: {}", draw::lock(lock))));
+        lines.extend(found.lock.iter().map(|lock| format!("lock: {}", format::lock(lock))));
         let writes = found.writes.iter();
-        lines
-            .extend(writes.map(|(at, write)| format!("{}: {}", draw::ts(*at), draw::write(write))));
+        lines.extend(
+            writes.map(|(at, write)| format!("{}: {}", format::ts(*at), format::write(write))),
+        );
         let values = found.values.iter();
         lines.extend(
-            values.map(|(at, value)| format!("value {}: {}", draw::ts(*at), draw::text(value))),
+            values.map(|(at, value)| format!("value {}: {}", format::ts(*at), format::text(value))),
         );
         Ok(if lines.len() == 1 { "nothing".into() } else { lines.join("\n  ") })
     }
@@ -349,7 +356,7 @@ fn resolved(locks: usize) -> String {
 }
 
 fn unfinished(keys: Vec<Bytes>) -> String {
-    if keys.is_empty() { "done".into() } else { format!("not finished: {}", draw::texts(&keys)) }
+    if keys.is_empty() { "done".into() } else { format!("not finished: {}", format::texts(&keys)) }
 }
 
 fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
@@ -397,7 +404,10 @@ fn prewrite(args: &mut Arguments<'_>) -> Fallible<Prewrite> {
     let mut for_update_ts_constraints = Vec::new();
     for expected in expected {
         let (key, at) = expected.split_once('@').ok_or("expected KEY@TS")?;
-        let index = keys.iter().position(|one| one == key).ok_or("`expect` names a key that has no mutation")?;
+        let index = keys
+            .iter()
+            .position(|one| one == key)
+            .ok_or("`expect` names a key that has no mutation")?;
         for_update_ts_constraints.push((index, parse_ts(at)?));
     }
     let primary = primary.or(keys.first().cloned()).unwrap_or_default();

@@ -22,19 +22,22 @@ use world::{Action, World};
 /// Generates a random action. Each field is reduced modulo the number of available choices.
 fn action() -> impl Strategy<Value = Action> {
     (any::<u8>(), any::<u8>(), any::<u8>(), any::<u8>())
-        .prop_map(|(what, who, key, flags)| Action { what, who, key, flags })
+        .prop_map(|(kind, actor, key, flags)| Action { kind, actor, key, flags })
 }
 
 /// Reads a number from the environment variable `name`. `TXN_HISTORIES` sets the number of
 /// histories, and `TXN_SEED` sets the seed.
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |value| value.parse().expect("environment variable should be a number"))
+fn env_number(name: &str, default: u64) -> u64 {
+    std::env::var(name)
+        .map_or(default, |value| value.parse().expect("environment variable should be a number"))
 }
 
 fn config() -> ProptestConfig {
     ProptestConfig {
-        cases: number("TXN_HISTORIES", 2_000).try_into().expect("TXN_HISTORIES should be less than 2^32"),
-        rng_seed: RngSeed::Fixed(number("TXN_SEED", 0x7478_6e73)),
+        cases: env_number("TXN_HISTORIES", 2_000)
+            .try_into()
+            .expect("TXN_HISTORIES should be less than 2^32"),
+        rng_seed: RngSeed::Fixed(env_number("TXN_SEED", 0x7478_6e73)),
         failure_persistence: None,
         max_shrink_iters: 20_000,
         ..ProptestConfig::default()

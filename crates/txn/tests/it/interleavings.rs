@@ -18,7 +18,7 @@
 //! limit, and the search then takes a few minutes. Run with `--nocapture` to print statistics.
 
 mod hash;
-mod judge;
+mod invariants;
 mod plan;
 mod store;
 mod world;
@@ -30,11 +30,11 @@ use plan::{Plan, SCENARIOS};
 use world::{State, Step, UNBOUNDED, World};
 
 /// The default maximum number of faults per execution.
-const TROUBLE: u8 = 2;
+const DEFAULT_MAX_FAULTS: u8 = 2;
 
 /// The fault limit for scenarios with a pessimistic transaction. Its lock can be lost and
 /// reacquired without leaving a record, so an unlimited search would never terminate.
-const TROUBLE_OF_PESSIMISTS: u8 = 5;
+const PESSIMISTIC_MAX_FAULTS: u8 = 5;
 
 /// The state of a depth-first search.
 struct Search {
@@ -59,37 +59,37 @@ impl Search {
         let mut hasher = Mix::default();
         state.hash(&mut hasher);
         let hash = hasher.finish();
-        if let Some(ways) = self.seen.get(&hash) {
-            assert!(!ways.is_nan(), "{}", self.tell("the state graph has a cycle"));
-            return Ok(*ways);
+        if let Some(executions) = self.seen.get(&hash) {
+            assert!(!executions.is_nan(), "{}", self.with_trace("the state graph has a cycle"));
+            return Ok(*executions);
         }
         self.seen.insert(hash, f64::NAN);
-        self.world.judge(state).map_err(|why| self.tell(&why))?;
-        let steps = self.world.steps(state).map_err(|why| self.tell(&why))?;
-        let mut ways = if steps.is_empty() { 1.0 } else { 0.0 };
+        self.world.check_invariants(state).map_err(|reason| self.with_trace(&reason))?;
+        let steps = self.world.steps(state).map_err(|reason| self.with_trace(&reason))?;
+        let mut executions = if steps.is_empty() { 1.0 } else { 0.0 };
         for (step, after) in steps {
             self.path.push(step);
-            ways += self.explore(&after)?;
+            executions += self.explore(&after)?;
             self.path.pop();
         }
-        self.seen.insert(hash, ways);
-        Ok(ways)
+        self.seen.insert(hash, executions);
+        Ok(executions)
     }
 
-    fn tell(&self, why: &str) -> String {
+    fn with_trace(&self, reason: &str) -> String {
         let steps = self.path.iter().map(|step| format!("\n  {step}"));
-        format!("{why}, after{}", steps.collect::<String>())
+        format!("{reason}, after{}", steps.collect::<String>())
     }
 }
 
-fn trouble(plans: &[Plan; 3]) -> u8 {
-    let trouble = match std::env::var("TXN_TROUBLE").as_deref() {
+fn max_faults(plans: &[Plan; 3]) -> u8 {
+    let max_faults = match std::env::var("TXN_TROUBLE").as_deref() {
         Ok("all") => UNBOUNDED,
         Ok(number) => number.parse().expect("TXN_TROUBLE should be a number or `all`"),
-        Err(_) => TROUBLE,
+        Err(_) => DEFAULT_MAX_FAULTS,
     };
-    let is_endless = plans.iter().any(|plan| plan.is_pessimistic);
-    if is_endless { trouble.min(TROUBLE_OF_PESSIMISTS) } else { trouble }
+    let has_pessimistic = plans.iter().any(|plan| plan.is_pessimistic);
+    if has_pessimistic { max_faults.min(PESSIMISTIC_MAX_FAULTS) } else { max_faults }
 }
 
 fn plans(name: &str) -> [Plan; 3] {
@@ -99,45 +99,47 @@ fn plans(name: &str) -> [Plan; 3] {
 fn search(name: &str) {
     let plans = plans(name);
     let mut search = Search::new(plans);
-    let ways = search.explore(&State::new(trouble(&plans)));
-    let ways = ways.unwrap_or_else(|why| panic!("{name}: {why}"));
+    let executions = search.explore(&State::new(max_faults(&plans)));
+    let executions = executions.unwrap_or_else(|reason| panic!("{name}: {reason}"));
     let (states, commands) = (search.seen.len(), search.world.commands());
-    println!("{name}: {states} states, {ways:.1e} interleavings, {commands} distinct commands");
+    println!(
+        "{name}: {states} states, {executions:.1e} interleavings, {commands} distinct commands"
+    );
 }
 
 #[test]
-fn two_phases() {
+fn two_phase_commit() {
     search("two phases");
 }
 
 #[test]
-fn asynchronous_commit() {
+fn async_commit() {
     search("asynchronous commit");
 }
 
 #[test]
-fn one_phase() {
+fn one_phase_commit() {
     search("one phase");
 }
 
 #[test]
-fn all_kinds_of_commits() {
+fn mixed_commit_protocols() {
     search("all kinds");
     search("all kinds, the other way round");
 }
 
 #[test]
-fn commits_that_fall_back() {
+fn fallback_to_two_phase_commit() {
     search("commits that fall back");
 }
 
 #[test]
-fn readers() {
+fn concurrent_readers() {
     search("readers");
 }
 
 #[test]
-fn write_skew_that_locks_prevent() {
+fn locks_prevent_write_skew() {
     search("write skew");
 }
 
@@ -148,8 +150,8 @@ fn pessimistic_transactions() {
 
 /// Validates the search itself: it must detect each mutant in a scenario that exercises it.
 #[test]
-fn known_bugs_are_found() {
-    for (mutant, name, trouble) in [
+fn search_detects_mutants() {
+    for (mutant, name, max_faults) in [
         ("txn_chooses_below_reads", "readers", 0),
         ("txn_commits_before_its_minimum", "readers", 0),
         ("txn_commits_without_its_lock", "two phases", 0),
@@ -159,11 +161,14 @@ fn known_bugs_are_found() {
         ("txn_rollback_leaves_no_record", "two phases", 1),
         ("txn_writes_over_newer", "two phases", 0),
     ] {
-        assert!(txn::MUTANTS.iter().any(|(known, _)| *known == mutant), "{mutant} is not listed in txn::MUTANTS");
+        assert!(
+            txn::MUTANTS.iter().any(|(known, _)| *known == mutant),
+            "{mutant} is not listed in txn::MUTANTS"
+        );
         types::marks::set_mutant(Some(mutant));
-        let found = Search::new(plans(name)).explore(&State::new(trouble));
+        let found = Search::new(plans(name)).explore(&State::new(max_faults));
         types::marks::set_mutant(None);
-        let Err(why) = found else { panic!("mutant {mutant} was not detected") };
-        println!("{mutant}: {}", why.lines().next().unwrap_or_default());
+        let Err(reason) = found else { panic!("mutant {mutant} was not detected") };
+        println!("{mutant}: {}", reason.lines().next().unwrap_or_default());
     }
 }

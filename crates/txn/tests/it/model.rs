@@ -57,9 +57,9 @@ fn txn() -> impl Strategy<Value = Txn> {
 
 fn query() -> impl Strategy<Value = Query> {
     let bounds = (any::<u8>(), 0..9_usize, 0..9_usize);
-    let how = (any::<bool>(), any::<bool>(), 0..4_usize);
+    let flags = (any::<bool>(), any::<bool>(), 0..4_usize);
     let limit = select(vec![0, 1, 2, 3, 100, 100]);
-    (bounds, how, limit).prop_map(
+    (bounds, flags, limit).prop_map(
         |((version, start, end), (reverse, key_only, sample_step), limit)| Query {
             version,
             start,
@@ -95,8 +95,8 @@ impl Model {
             model.now += 2;
             // The last mutation of a key wins. Keys locked by another transaction are skipped.
             let mut mutations = BTreeMap::new();
-            for (place, op, is_long) in changes {
-                let key = keys[place % keys.len()].clone();
+            for (index, op, is_long) in changes {
+                let key = keys[index % keys.len()].clone();
                 let len = if is_long { SHORT_VALUE_MAX + 1 } else { 3 };
                 let value =
                     if op == MutationOp::Put { format!("{start_ts:0len$}") } else { String::new() };
@@ -107,7 +107,7 @@ impl Model {
             if !mutations.is_empty() {
                 let mutations = mutations.into_values().collect();
                 let request = prewrite(start_ts, mutations);
-                store.prewritten(&request);
+                store.must_prewrite(&request);
                 let keys = request.mutations.iter().map(|one| one.key.clone()).collect();
                 model.end(store, start_ts, end, keys, &request);
             }

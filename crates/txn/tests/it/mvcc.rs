@@ -11,7 +11,7 @@ use crate::support::{Store, bytes, list, put_record, ts};
 
 /// Returns a store where `a` has two versions (one in the `default` column family), `b` is
 /// prewritten and `c` has a rollback record.
-fn some() -> Store {
+fn sample_store() -> Store {
     let store = Store::new();
     store.put_committed("a", 4, 5, "long");
     store.put_write("a", 10, &put_record(9, "short"));
@@ -21,8 +21,8 @@ fn some() -> Store {
 }
 
 #[test]
-fn everything_of_a_key_is_shown() {
-    let store = some();
+fn records_of_returns_lock_writes_and_values() {
+    let store = sample_store();
     let snapshot = store.snapshot();
     let a = records_of(snapshot.as_ref(), &bytes("a")).unwrap();
     assert_eq!(a.lock, None);
@@ -36,15 +36,15 @@ fn everything_of_a_key_is_shown() {
 }
 
 /// Searches for a transaction's key, scanning at most `scan_limit` records per page.
-fn found(store: &Store, start_ts: u64, looked_at_max: usize) -> Option<Bytes> {
+fn find_txn_paged(store: &Store, start_ts: u64, scan_limit: usize) -> Option<Bytes> {
     let snapshot = store.snapshot();
     let mut range = KeyRange::all();
     for _ in 0..20 {
-        let (key, next) = find_txn(snapshot.as_ref(), &range, ts(start_ts), looked_at_max).unwrap();
+        let (key, next) = find_txn(snapshot.as_ref(), &range, ts(start_ts), scan_limit).unwrap();
         match (key, next) {
             (Some(key), _) => return Some(key),
             (None, Some(next)) => {
-                assert!(range.start < next || looked_at_max == 1, "the resume key should advance");
+                assert!(range.start < next || scan_limit == 1, "the resume key should advance");
                 range.start = next;
             }
             (None, None) => return None,
@@ -54,19 +54,27 @@ fn found(store: &Store, start_ts: u64, looked_at_max: usize) -> Option<Bytes> {
 }
 
 #[test]
-fn a_transaction_is_found_by_its_lock_or_record_however_few_are_looked_at() {
-    let store = some();
-    for looked_at_max in [2, 3, 100] {
+fn find_txn_works_with_any_scan_limit() {
+    let store = sample_store();
+    for scan_limit in [2, 3, 100] {
         for (start_ts, key) in [(4, "a"), (9, "a"), (20, "b"), (30, "c")] {
-            assert_eq!(found(&store, start_ts, looked_at_max), Some(bytes(key)), "{start_ts}");
+            assert_eq!(
+                find_txn_paged(&store, start_ts, scan_limit),
+                Some(bytes(key)),
+                "{start_ts}"
+            );
         }
-        assert_eq!(found(&store, 10, looked_at_max), None, "a commit timestamp should not match");
+        assert_eq!(
+            find_txn_paged(&store, 10, scan_limit),
+            None,
+            "a commit timestamp should not match"
+        );
     }
 }
 
 #[test]
-fn all_keys_are_found_in_order_page_by_page() {
-    let store = some();
+fn find_keys_paginates_in_order() {
+    let store = sample_store();
     for version in 100..120 {
         store.put_write("a", version, &put_record(version, "again"));
     }
@@ -82,14 +90,14 @@ fn all_keys_are_found_in_order_page_by_page() {
 }
 
 #[test]
-fn nothing_is_left_of_deleted_keys_and_no_old_version_shows_meanwhile() {
+fn delete_keys_never_exposes_old_versions() {
     for limit in 1..8 {
-        let mut store = some();
-        let before = store.got("a", 100);
+        let mut store = sample_store();
+        let before = store.must_get("a", 100);
         let mut keys = list(["a", "b"]);
         while !keys.is_empty() {
             keys = store.run(&DeleteKeys { keys, limit }).unwrap();
-            let now = store.got("a", 100);
+            let now = store.must_get("a", 100);
             assert!(now == before || now.is_none(), "limit {limit}: {now:?}");
         }
         assert_eq!(store.all().len(), 1, "only the rollback record of c should remain");

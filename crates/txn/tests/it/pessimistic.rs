@@ -14,9 +14,9 @@ use types::TimeStamp;
 use crate::support::{Store, bytes, key_error, list, mutation, prewrite, put, put_record, ts};
 
 fn lock(start_ts: u64, for_update_ts: u64, keys: &[&str]) -> PessimisticLock {
-    let wanted = |key: &&str| PessimisticKey { key: bytes(key), should_not_exist: false };
+    let to_key = |key: &&str| PessimisticKey { key: bytes(key), should_not_exist: false };
     PessimisticLock {
-        keys: keys.iter().map(wanted).collect(),
+        keys: keys.iter().map(to_key).collect(),
         primary: bytes(keys[0]),
         start_ts: ts(start_ts),
         for_update_ts: ts(for_update_ts),
@@ -44,23 +44,27 @@ fn conflict_of(error: KeyError) -> (ConflictReason, TimeStamp) {
 }
 
 #[test]
-fn a_key_is_locked_prewritten_and_committed() {
+fn lock_prewrite_and_commit() {
     let mut store = Store::new();
     store.put_write("k", 5, &put_record(4, "old"));
     store.run(&lock(10, 12, &["k"])).unwrap();
     let taken = store.lock("k").unwrap();
     assert_eq!((taken.kind, taken.for_update_ts), (LockKind::Pessimistic, ts(12)));
     assert_eq!(taken.last_change, LastChange::At(ts(5)));
-    assert_eq!(store.got("k", 20), Some(bytes("old")), "a pessimistic lock should not block reads");
-    store.prewritten(&prewrite_locked(10, 12, "k"));
+    assert_eq!(
+        store.must_get("k", 20),
+        Some(bytes("old")),
+        "a pessimistic lock should not block reads"
+    );
+    store.must_prewrite(&prewrite_locked(10, 12, "k"));
     assert_eq!(store.lock("k").unwrap().kind, LockKind::Put);
     let (keys, start_ts, commit_ts) = (list(["k"]), ts(10), ts(20));
     store.run(&Commit { keys, start_ts, commit_ts, missing_is_success: false }).unwrap();
-    assert_eq!(store.got("k", 20), Some(bytes("v")));
+    assert_eq!(store.must_get("k", 20), Some(bytes("v")));
 }
 
 #[test]
-fn a_key_that_somebody_has_or_wrote_is_refused() {
+fn lock_fails_on_foreign_lock_or_newer_version() {
     let mut store = Store::new();
     store.run(&lock(10, 12, &["k"])).unwrap();
     let error = key_error(store.run(&lock(11, 13, &["a", "k"])));
@@ -73,7 +77,7 @@ fn a_key_that_somebody_has_or_wrote_is_refused() {
 }
 
 #[test]
-fn asked_again_a_lock_only_gets_later() {
+fn relocking_never_lowers_for_update_ts() {
     let mut store = Store::new();
     store.run(&lock(10, 20, &["k"])).unwrap();
     for (for_update_ts, kept) in [(20, 20), (15, 20), (25, 25)] {
@@ -83,37 +87,41 @@ fn asked_again_a_lock_only_gets_later() {
 }
 
 #[test]
-fn values_and_existence_are_answered_key_by_key() {
+fn lock_returns_value_and_existence_per_key() {
     let mut store = Store::new();
     store.put_write("a", 5, &put_record(4, ""));
     store.put_write("b", 5, &Write::new(WriteKind::Delete, ts(4)));
-    let asked = PessimisticLock { return_values: true, ..lock(10, 12, &["a", "b"]) };
-    let there = LockedKey { value: Some(bytes("")), exists: true, ..LockedKey::default() };
+    let request = PessimisticLock { return_values: true, ..lock(10, 12, &["a", "b"]) };
+    let existing = LockedKey { value: Some(bytes("")), exists: true, ..LockedKey::default() };
     for _ in 0..2 {
-        let answer = store.run(&asked).unwrap();
-        assert_eq!(answer.results, [there.clone(), LockedKey::default()], "an empty value should count as existing");
+        let response = store.run(&request).unwrap();
+        assert_eq!(
+            response.results,
+            [existing.clone(), LockedKey::default()],
+            "an empty value should count as existing"
+        );
     }
-    let asked = PessimisticLock { check_existence: true, ..lock(10, 12, &["a", "b"]) };
-    let exist: Vec<_> = store.run(&asked).unwrap().results.iter().map(|key| key.exists).collect();
+    let request = PessimisticLock { check_existence: true, ..lock(10, 12, &["a", "b"]) };
+    let exist: Vec<_> = store.run(&request).unwrap().results.iter().map(|key| key.exists).collect();
     assert_eq!(exist, [true, false]);
 }
 
 #[test]
-fn keys_that_do_not_exist_are_left_alone_if_so_asked() {
+fn lock_only_if_exists_skips_missing_keys() {
     let mut store = Store::new();
     store.put_write("a", 5, &put_record(4, "v"));
-    let mut asked = PessimisticLock { lock_only_if_exists: true, ..lock(10, 12, &["a", "b"]) };
-    assert!(matches!(key_error(store.run(&asked)), KeyError::InvalidRequest(_)));
-    asked.return_values = true;
-    store.run(&asked).unwrap();
+    let mut request = PessimisticLock { lock_only_if_exists: true, ..lock(10, 12, &["a", "b"]) };
+    assert!(matches!(key_error(store.run(&request)), KeyError::InvalidRequest(_)));
+    request.return_values = true;
+    store.run(&request).unwrap();
     assert!(store.lock("a").is_some() && store.lock("b").is_none());
-    let mut asked = lock(10, 12, &["a"]);
-    asked.keys[0].should_not_exist = true;
-    assert_eq!(key_error(store.run(&asked)), KeyError::AlreadyExist { key: bytes("a") });
+    let mut request = lock(10, 12, &["a"]);
+    request.keys[0].should_not_exist = true;
+    assert_eq!(key_error(store.run(&request)), KeyError::AlreadyExist { key: bytes("a") });
 }
 
 #[test]
-fn a_forced_lock_says_as_of_when_it_is_and_what_it_found() {
+fn force_lock_returns_conflict_ts_and_value() {
     let mut store = Store::new();
     store.put_write("k", 30, &put_record(25, "newer"));
     let request = force(lock(10, 12, &["k"]));
@@ -133,14 +141,18 @@ fn a_forced_lock_says_as_of_when_it_is_and_what_it_found() {
 }
 
 #[test]
-fn a_rollback_of_pessimistic_locks_leaves_no_trace() {
+fn pessimistic_rollback_writes_no_record() {
     let mut store = Store::new();
     store.run(&lock(10, 20, &["a", "b"])).unwrap();
-    store.prewritten(&prewrite_locked(10, 20, "b"));
+    store.must_prewrite(&prewrite_locked(10, 20, "b"));
     store.run(&lock(11, 20, &["c"])).unwrap();
     let keys = list(["a", "b", "c", "d"]);
     let mut request = PessimisticRollback { keys, start_ts: ts(10), for_update_ts: ts(19) };
-    assert_eq!(store.decide(&request).unwrap().changes, [], "locks with a higher for_update_ts should be kept");
+    assert_eq!(
+        store.evaluate(&request).unwrap().changes,
+        [],
+        "locks with a higher for_update_ts should be kept"
+    );
     request.for_update_ts = ts(20);
     store.run(&request).unwrap();
     assert_eq!(store.lock("a"), None);
@@ -149,48 +161,50 @@ fn a_rollback_of_pessimistic_locks_leaves_no_trace() {
 }
 
 #[test]
-fn a_lost_lock_is_made_up_for_only_if_nobody_can_have_written() {
+fn prewrite_amends_lost_lock_only_without_newer_writes() {
     let mut store = Store::new();
     store.put_write("a", 5, &put_record(4, "v"));
-    store.prewritten(&prewrite_locked(10, 12, "a"));
+    store.must_prewrite(&prewrite_locked(10, 12, "a"));
     store.put_write("b", 11, &put_record(9, "v"));
     let lost = |key: &str| KeyError::PessimisticLockNotFound { start_ts: ts(10), key: bytes(key) };
-    assert_eq!(store.refused(&prewrite_locked(10, 12, "b")), lost("b"));
+    assert_eq!(store.must_fail_prewrite(&prewrite_locked(10, 12, "b")), lost("b"));
     store.run(&lock(11, 12, &["c"])).unwrap();
-    assert_eq!(store.refused(&prewrite_locked(10, 12, "c")), lost("c"));
+    assert_eq!(store.must_fail_prewrite(&prewrite_locked(10, 12, "c")), lost("c"));
 }
 
 #[test]
-fn a_key_that_needs_no_lock_is_checked_when_it_is_asked_or_sent_again() {
+fn unlocked_key_is_checked_on_constraint_check_or_retry() {
     let mut store = Store::new();
     store.put_write("k", 30, &put_record(25, "v"));
     let mut request = prewrite_locked(10, 12, "k");
     request.mutations[0].pessimistic = PessimisticAction::DoConstraintCheck;
-    let reason = conflict_of(store.refused(&request)).0;
+    let reason = conflict_of(store.must_fail_prewrite(&request)).0;
     assert_eq!(reason, ConflictReason::LazyUniquenessCheck);
     request.mutations[0].pessimistic = PessimisticAction::Skip;
     request.is_retry = true;
-    assert!(matches!(store.refused(&request), KeyError::PessimisticLockNotFound { .. }));
+    assert!(matches!(store.must_fail_prewrite(&request), KeyError::PessimisticLockNotFound { .. }));
     store.put_write("l", 30, &Write::rollback(ts(30), true));
     request.mutations[0].key = bytes("l");
-    store.prewritten(&request);
+    store.must_prewrite(&request);
     request.mutations[0] = mutation(MutationOp::CheckNotExists, "m", "");
-    assert!(matches!(store.refused(&request), KeyError::InvalidRequest(_)));
+    assert!(matches!(store.must_fail_prewrite(&request), KeyError::InvalidRequest(_)));
 }
 
 #[test]
-fn another_lock_is_to_be_resolved_at_once_by_a_pessimistic_transaction() {
+fn pessimistic_prewrite_reports_foreign_lock_with_zero_ttl() {
     let mut store = Store::new();
-    store.prewritten(&prewrite(5, vec![put("k", "v")]));
+    store.must_prewrite(&prewrite(5, vec![put("k", "v")]));
     let mut request = prewrite_locked(10, 12, "k");
     request.mutations[0].pessimistic = PessimisticAction::Skip;
-    assert!(matches!(store.refused(&request), KeyError::Locked(info) if info.ttl == 0));
+    assert!(matches!(store.must_fail_prewrite(&request), KeyError::Locked(info) if info.ttl == 0));
     let optimistic = prewrite(10, vec![put("k", "v")]);
-    assert!(matches!(store.refused(&optimistic), KeyError::Locked(info) if info.ttl == 1000));
+    assert!(
+        matches!(store.must_fail_prewrite(&optimistic), KeyError::Locked(info) if info.ttl == 1000)
+    );
 }
 
 #[test]
-fn what_was_pushed_and_lengthened_stays_so_through_the_prewrite() {
+fn prewrite_keeps_pushed_min_commit_ts_and_extended_ttl() {
     let mut store = Store::new();
     store.run(&PessimisticLock { min_commit_ts: ts(13), ..lock(10, 12, &["k"]) }).unwrap();
     let beat = TxnHeartBeat { primary: bytes("k"), start_ts: ts(10), advise_ttl: 9000 };
@@ -204,7 +218,7 @@ fn what_was_pushed_and_lengthened_stays_so_through_the_prewrite() {
         ..CheckTxnStatus::default()
     };
     assert_eq!(store.run(&push).unwrap().action, TxnAction::MinCommitTsPushed);
-    store.prewritten(&prewrite_locked(10, 12, "k"));
+    store.must_prewrite(&prewrite_locked(10, 12, "k"));
     let lock = store.lock("k").unwrap();
     assert_eq!((lock.ttl, lock.min_commit_ts), (9000, ts(51)));
     let unknown = TxnHeartBeat { start_ts: ts(11), ..beat };
@@ -224,7 +238,7 @@ fn status(start_ts: u64) -> CheckTxnStatus {
 }
 
 #[test]
-fn who_meets_a_pessimistic_lock_only_removes_it_and_others_end_the_transaction() {
+fn resolving_pessimistic_lock_writes_no_rollback_record() {
     let mut store = Store::new();
     store.run(&lock(10, 12, &["k"])).unwrap();
     let resolving = CheckTxnStatus { resolving_pessimistic_lock: true, ..status(10) };
@@ -239,7 +253,7 @@ fn who_meets_a_pessimistic_lock_only_removes_it_and_others_end_the_transaction()
 }
 
 #[test]
-fn a_key_that_is_not_the_primary_does_not_decide() {
+fn check_txn_status_verifies_primary() {
     let mut store = Store::new();
     let lock_of = |kind| Lock::new(kind, "other", ts(10), 5);
     store.put_lock("k", &lock_of(LockKind::Put));
@@ -255,7 +269,7 @@ fn a_key_that_is_not_the_primary_does_not_decide() {
 }
 
 #[test]
-fn a_forced_lock_of_a_transaction_that_has_ended_is_stale() {
+fn check_txn_status_removes_stale_forced_lock() {
     let mut store = Store::new();
     let stale =
         Lock { is_locked_with_conflict: true, ..Lock::new(LockKind::Pessimistic, "k", ts(10), 5) };
@@ -266,7 +280,7 @@ fn a_forced_lock_of_a_transaction_that_has_ended_is_stale() {
 }
 
 #[test]
-fn a_leftover_pessimistic_lock_goes_without_a_record() {
+fn commit_removes_leftover_pessimistic_lock_without_record() {
     let mut store = Store::new();
     store.run(&lock(10, 12, &["a", "b", "c"])).unwrap();
     let (keys, start_ts, commit_ts) = (list(["a"]), ts(10), ts(20));
@@ -286,7 +300,7 @@ fn a_leftover_pessimistic_lock_goes_without_a_record() {
 }
 
 #[test]
-fn assertions_are_checked_as_far_as_was_asked() {
+fn assertion_level_controls_checks() {
     let mut store = Store::new();
     store.put_write("k", 5, &put_record(4, "v"));
     let request = |level, skip| {
@@ -301,46 +315,46 @@ fn assertions_are_checked_as_far_as_was_asked() {
         existing_start_ts: ts(4),
         existing_commit_ts: ts(5),
     };
-    assert_eq!(store.refused(&request(AssertionLevel::Fast, false)), failed);
-    assert_eq!(store.refused(&request(AssertionLevel::Strict, true)), failed);
+    assert_eq!(store.must_fail_prewrite(&request(AssertionLevel::Fast, false)), failed);
+    assert_eq!(store.must_fail_prewrite(&request(AssertionLevel::Strict, true)), failed);
     let mut exist = request(AssertionLevel::Strict, false);
     exist.mutations[0].assertion = Assertion::Exist;
     exist.mutations[0].key = bytes("none");
-    let error = store.refused(&exist);
+    let error = store.must_fail_prewrite(&exist);
     assert!(matches!(error, KeyError::AssertionFailed { existing_commit_ts: TimeStamp(0), .. }));
     // A rollback record takes precedence over a failed assertion.
     store.put_write("k", 10, &Write::rollback(ts(10), false));
-    let reason = conflict_of(store.refused(&request(AssertionLevel::Strict, true))).0;
+    let reason = conflict_of(store.must_fail_prewrite(&request(AssertionLevel::Strict, true))).0;
     assert_eq!(reason, ConflictReason::SelfRolledBack);
     let unchecked = request(AssertionLevel::Fast, true);
-    assert_eq!(conflict_of(store.refused(&unchecked)).0, ConflictReason::SelfRolledBack);
-    store.prewritten(&Prewrite { start_ts: ts(11), ..unchecked });
+    assert_eq!(conflict_of(store.must_fail_prewrite(&unchecked)).0, ConflictReason::SelfRolledBack);
+    store.must_prewrite(&Prewrite { start_ts: ts(11), ..unchecked });
 }
 
 #[test]
-fn what_must_not_exist_is_checked_and_a_check_leaves_nothing() {
+fn insert_and_check_not_exists_reject_existing_key() {
     let mut store = Store::new();
     store.put_write("a", 5, &put_record(4, "v"));
     store.put_write("b", 5, &Write::new(WriteKind::Delete, ts(4)));
     store.put_write("b", 6, &Write::new(WriteKind::Lock, ts(5)));
     for op in [MutationOp::Insert, MutationOp::CheckNotExists] {
-        let error = store.refused(&prewrite(10, vec![mutation(op, "a", "w")]));
+        let error = store.must_fail_prewrite(&prewrite(10, vec![mutation(op, "a", "w")]));
         assert_eq!(error, KeyError::AlreadyExist { key: bytes("a") });
     }
-    store.prewritten(&prewrite(10, vec![mutation(MutationOp::CheckNotExists, "b", "")]));
+    store.must_prewrite(&prewrite(10, vec![mutation(MutationOp::CheckNotExists, "b", "")]));
     assert_eq!(store.lock("b"), None);
-    store.prewritten(&prewrite(10, vec![mutation(MutationOp::Insert, "b", "w")]));
+    store.must_prewrite(&prewrite(10, vec![mutation(MutationOp::Insert, "b", "w")]));
     assert_eq!(store.lock("b").unwrap().kind, LockKind::Put);
 }
 
 #[test]
-fn locks_that_are_in_the_way_are_named_all_at_once() {
+fn prewrite_reports_all_conflicting_locks() {
     let mut store = Store::new();
-    store.prewritten(&prewrite(10, vec![put("a", "v"), put("b", "v")]));
+    store.must_prewrite(&prewrite(10, vec![put("a", "v"), put("b", "v")]));
     let mut request = prewrite(20, vec![put("a", "w"), put("b", "w"), put("c", "w")]);
     request.use_async_commit = true;
-    let answer = store.prewrite(&request);
-    assert_eq!(answer.errors.len(), 2);
+    let response = store.prewrite(&request);
+    assert_eq!(response.errors.len(), 2);
     assert!(store.memory.is_empty());
     assert_eq!(store.lock("c"), None);
 }

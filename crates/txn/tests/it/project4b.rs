@@ -7,7 +7,7 @@
 //! The course also expects a commit of a key that was never prewritten to succeed. The
 //! `missing_is_success` flag enables that, because TiKV clients expect an error.
 
-use engine::Family;
+use engine::ColumnFamily;
 use txn::{
     ConflictReason, Error, KeyError, Lock, LockKind, Write, WriteKind,
     commands::{Commit, MutationOp},
@@ -27,7 +27,7 @@ fn commit(store: &mut Store, start_ts: u64, commit_ts: u64, keys: &[&[u8]]) -> R
 fn test_get_value_4b() {
     let store = Store::new();
     store.put_committed([99], 50, 54, [42]);
-    assert_eq!(store.got([99], TimeStamp::MAX.0), Some(bytes([42])));
+    assert_eq!(store.must_get([99], TimeStamp::MAX.0), Some(bytes([42])));
 }
 
 /// TestGetValueTs4B
@@ -36,14 +36,14 @@ fn test_get_value_ts_4b() {
     let store = Store::new();
     store.put_committed([99], 50, 54, [42]);
     for _ in 0..3 {
-        assert_eq!(store.got([99], 100), Some(bytes([42])));
+        assert_eq!(store.must_get([99], 100), Some(bytes([42])));
     }
 }
 
 /// TestGetEmpty4B
 #[test]
 fn test_get_empty_4b() {
-    assert_eq!(Store::new().got([100], TimeStamp::MAX.0), None);
+    assert_eq!(Store::new().must_get([100], TimeStamp::MAX.0), None);
 }
 
 /// TestGetNone4B
@@ -52,7 +52,7 @@ fn test_get_none_4b() {
     let store = Store::new();
     store.put_committed([99], 50, 54, [42]);
     store.put_committed([101], 50, 54, [42]);
-    assert_eq!(store.got([100], TimeStamp::MAX.0), None);
+    assert_eq!(store.must_get([100], TimeStamp::MAX.0), None);
 }
 
 /// TestGetVersions4B
@@ -70,7 +70,11 @@ fn test_get_versions_4b() {
         (110, Some(43)),
         (TimeStamp::MAX.0, Some(44)),
     ] {
-        assert_eq!(store.got([99], version), value.map(|value| bytes([value])), "at {version}");
+        assert_eq!(
+            store.must_get([99], version),
+            value.map(|value| bytes([value])),
+            "at {version}"
+        );
     }
 }
 
@@ -89,7 +93,11 @@ fn test_get_deleted_4b() {
         (122, Some(44)),
         (TimeStamp::MAX.0, Some(44)),
     ] {
-        assert_eq!(store.got([99], version), value.map(|value| bytes([value])), "at {version}");
+        assert_eq!(
+            store.must_get([99], version),
+            value.map(|value| bytes([value])),
+            "at {version}"
+        );
     }
 }
 
@@ -99,8 +107,10 @@ fn test_get_locked_4b() {
     let store = Store::new();
     store.put_committed([99], 50, 54, [42]);
     store.put_lock([99], &Lock::new(LockKind::Put, &[99][..], ts(200), 0));
-    assert_eq!(store.got([99], 55), Some(bytes([42])));
-    let KeyError::Locked(lock) = key_error(store.get([99], 300)) else { panic!("expected a Locked error") };
+    assert_eq!(store.must_get([99], 55), Some(bytes([42])));
+    let KeyError::Locked(lock) = key_error(store.get([99], 300)) else {
+        panic!("expected a Locked error")
+    };
     assert_eq!((&lock.key, &lock.primary), (&bytes([99]), &bytes([99])));
     assert_eq!(lock.start_ts, ts(200));
 }
@@ -109,8 +119,8 @@ fn test_get_locked_4b() {
 #[test]
 fn test_empty_prewrite_4b() {
     let mut store = Store::new();
-    store.prewritten(&prewrite(100, vec![]));
-    assert_eq!(store.len(Family::Default), 0);
+    store.must_prewrite(&prewrite(100, vec![]));
+    assert_eq!(store.len(ColumnFamily::Default), 0);
     assert_eq!(store.all(), []);
 }
 
@@ -120,21 +130,21 @@ fn test_single_prewrite_4b() {
     let mut store = Store::new();
     let mut request = prewrite(100, vec![put([3], [42])]);
     request.primary = bytes([1]);
-    store.prewritten(&request);
+    store.must_prewrite(&request);
     let lock = Lock {
         short_value: Some(bytes([42])),
         ..Lock::new(LockKind::Put, &[1][..], ts(100), 1000)
     };
     assert_eq!(store.lock([3]), Some(lock));
-    assert_eq!(store.len(Family::Lock), 1);
+    assert_eq!(store.len(ColumnFamily::Lock), 1);
 }
 
 /// TestPrewriteLocked4B
 #[test]
 fn test_prewrite_locked_4b() {
     let mut store = Store::new();
-    store.prewritten(&prewrite(100, vec![put([3], [42])]));
-    let error = store.refused(&prewrite(101, vec![put([3], [53])]));
+    store.must_prewrite(&prewrite(100, vec![put([3], [42])]));
+    let error = store.must_fail_prewrite(&prewrite(101, vec![put([3], [53])]));
     assert!(matches!(error, KeyError::Locked(lock) if lock.start_ts == ts(100)));
     assert_eq!(store.lock([3]).unwrap().short_value, Some(bytes([42])));
 }
@@ -144,7 +154,7 @@ fn test_prewrite_locked_4b() {
 fn test_prewrite_written_4b() {
     let mut store = Store::new();
     store.put_committed([3], 80, 101, [5]);
-    let error = store.refused(&prewrite(100, vec![put([3], [42])]));
+    let error = store.must_fail_prewrite(&prewrite(100, vec![put([3], [42])]));
     assert_eq!(
         error,
         KeyError::WriteConflict {
@@ -156,7 +166,7 @@ fn test_prewrite_written_4b() {
             reason: ConflictReason::Optimistic,
         }
     );
-    assert_eq!((store.len(Family::Default), store.len(Family::Lock)), (1, 0));
+    assert_eq!((store.len(ColumnFamily::Default), store.len(ColumnFamily::Lock)), (1, 0));
 }
 
 /// TestPrewriteWrittenNoConflict4B
@@ -164,7 +174,7 @@ fn test_prewrite_written_4b() {
 fn test_prewrite_written_no_conflict_4b() {
     let mut store = Store::new();
     store.put_committed([3], 80, 90, [5]);
-    store.prewritten(&prewrite(100, vec![put([3], [42])]));
+    store.must_prewrite(&prewrite(100, vec![put([3], [42])]));
     assert_eq!(store.value([3], 80), Some(bytes([5])));
     assert_eq!(store.lock([3]).unwrap().short_value, Some(bytes([42])));
 }
@@ -173,8 +183,8 @@ fn test_prewrite_written_no_conflict_4b() {
 #[test]
 fn test_multiple_prewrites_4b() {
     let mut store = Store::new();
-    store.prewritten(&prewrite(100, vec![put([3], [42])]));
-    store.prewritten(&prewrite(101, vec![put([4], [53])]));
+    store.must_prewrite(&prewrite(100, vec![put([3], [42])]));
+    store.must_prewrite(&prewrite(101, vec![put([4], [53])]));
     let lock = |key: u8, start_ts, value: u8| Lock {
         short_value: Some(bytes([value])),
         ..Lock::new(LockKind::Put, bytes([key]), ts(start_ts), 1000)
@@ -187,7 +197,7 @@ fn test_multiple_prewrites_4b() {
 #[test]
 fn test_prewrite_overwrite_4b() {
     let mut store = Store::new();
-    store.prewritten(&prewrite(100, vec![put([3], [42]), put([3], [45])]));
+    store.must_prewrite(&prewrite(100, vec![put([3], [42]), put([3], [45])]));
     assert_eq!(store.lock([3]).unwrap().short_value, Some(bytes([45])));
     assert_eq!(store.all().len(), 1);
 }
@@ -196,7 +206,7 @@ fn test_prewrite_overwrite_4b() {
 #[test]
 fn test_prewrite_multiple_4b() {
     let mut store = Store::new();
-    store.prewritten(&prewrite(
+    store.must_prewrite(&prewrite(
         100,
         vec![
             put([3], [42]),
@@ -207,7 +217,7 @@ fn test_prewrite_multiple_4b() {
             put([255], [45]),
         ],
     ));
-    assert_eq!(store.len(Family::Lock), 4);
+    assert_eq!(store.len(ColumnFamily::Lock), 4);
     for (key, value) in [(3, &[42][..]), (4, &[1, 3, 5]), (5, &[44]), (255, &[45])] {
         assert_eq!(store.lock([key]).unwrap().short_value, Some(bytes(value)));
     }
@@ -242,8 +252,8 @@ fn test_commit_overwrite_4b() {
     commit(&mut store, 100, 110, &[&[3]]).unwrap();
     assert_eq!(store.write([3], 84), Some(Write::new(WriteKind::Put, ts(80))));
     assert_eq!(store.write([3], 110), Some(Write::new(WriteKind::Put, ts(100))));
-    assert_eq!(store.got([3], 84), Some(bytes([15])));
-    assert_eq!(store.got([3], 110), Some(bytes([42])));
+    assert_eq!(store.must_get([3], 84), Some(bytes([15])));
+    assert_eq!(store.must_get([3], 110), Some(bytes([42])));
 }
 
 /// TestCommitMultipleKeys4B
@@ -267,8 +277,8 @@ fn test_commit_multiple_keys_4b() {
         assert_eq!(store.write([key], 120), Some(Write::new(WriteKind::Put, ts(100))));
     }
     let after = store.all();
-    let gone: Vec<_> = others.iter().filter(|pair| !after.contains(pair)).collect();
-    assert_eq!(gone.len(), 3, "only the three locks should be removed: {gone:?}");
+    let removed: Vec<_> = others.iter().filter(|pair| !after.contains(pair)).collect();
+    assert_eq!(removed.len(), 3, "only the three locks should be removed: {removed:?}");
     assert_eq!(after.len(), others.len());
 }
 
@@ -278,7 +288,7 @@ fn test_recommit_key_4b() {
     let mut store = Store::new();
     store.put_prewritten([3], 100, [42]);
     commit(&mut store, 100, 110, &[&[3], &[3]]).unwrap();
-    assert_eq!((store.len(Family::Write), store.len(Family::Lock)), (1, 0));
+    assert_eq!((store.len(ColumnFamily::Write), store.len(ColumnFamily::Lock)), (1, 0));
     assert_eq!(store.write([3], 110), Some(Write::new(WriteKind::Put, ts(100))));
 }
 
@@ -329,12 +339,12 @@ fn test_commit_missing_prewrite_4b() {
 /// A short value is stored inline in the write record, and a long one in the `default` column
 /// family.
 #[test]
-fn what_is_prewritten_and_committed_is_read() {
+fn committed_short_and_long_values_are_readable() {
     let mut store = Store::new();
-    store.prewritten(&prewrite(100, vec![put([3], [42]), put([4], vec![7; 256])]));
+    store.must_prewrite(&prewrite(100, vec![put([3], [42]), put([4], vec![7; 256])]));
     commit(&mut store, 100, 110, &[&[3], &[4]]).unwrap();
     assert_eq!(store.write([3], 110), Some(put_record(100, [42])));
     assert_eq!(store.value([4], 100), Some(bytes(vec![7; 256])));
-    assert_eq!(store.got([3], 110), Some(bytes([42])));
-    assert_eq!(store.got([4], 110), Some(bytes(vec![7; 256])));
+    assert_eq!(store.must_get([3], 110), Some(bytes([42])));
+    assert_eq!(store.must_get([4], 110), Some(bytes(vec![7; 256])));
 }

@@ -2,7 +2,7 @@
 //! KvResolveLock and KvScan. A command may only modify keys that it has latched, which
 //! `Store::evaluate` checks.
 
-use engine::Family;
+use engine::ColumnFamily;
 use txn::{
     Error, KeyError, Lock, LockKind, ScanOptions, Write, WriteKind,
     commands::{BatchRollback, CheckTxnStatus, ResolveLocks, TtlRule, TxnAction, TxnStatus},
@@ -34,8 +34,8 @@ fn check(store: &mut Store, lock_ts: TimeStamp, current_ts: TimeStamp) -> TxnSta
 fn resolve(store: &mut Store, start_ts: u64, commit_ts: u64) {
     let (start_ts, commit_ts) = (ts(start_ts), ts(commit_ts));
     let snapshot = store.snapshot();
-    let is_meant = |lock: &Lock| lock.start_ts == start_ts;
-    let (found, rest) = find_locks(snapshot.as_ref(), &KeyRange::all(), is_meant, 16).unwrap();
+    let filter = |lock: &Lock| lock.start_ts == start_ts;
+    let (found, rest) = find_locks(snapshot.as_ref(), &KeyRange::all(), filter, 16).unwrap();
     assert_eq!(rest, None);
     let keys = found.into_iter().map(|(key, _)| key).collect();
     store.run(&ResolveLocks { keys, txns: [(start_ts, commit_ts)].into() }).unwrap();
@@ -126,7 +126,7 @@ fn test_check_txn_status_ttl_expired_4c() {
     let status = check(&mut store, start_ts, ms(110));
     assert_eq!(status.action, TxnAction::TtlExpireRollback);
     assert_eq!((status.lock_ttl, status.commit_ts), (0, TimeStamp::ZERO));
-    assert_eq!((store.len(Family::Default), store.len(Family::Lock)), (0, 0));
+    assert_eq!((store.len(ColumnFamily::Default), store.len(ColumnFamily::Lock)), (0, 0));
     assert_eq!(store.write([3], start_ts.0), Some(Write::rollback(start_ts, true)));
 }
 
@@ -208,7 +208,7 @@ fn test_resolve_commit_4c() {
         assert_eq!(store.lock([key]), None);
     }
     assert_eq!(store.lock([8]).unwrap().start_ts, ts(110));
-    assert_eq!((store.len(Family::Default), store.len(Family::Lock)), (3, 1));
+    assert_eq!((store.len(ColumnFamily::Default), store.len(ColumnFamily::Lock)), (3, 1));
 }
 
 /// TestResolveRollback4C
@@ -221,7 +221,7 @@ fn test_resolve_rollback_4c() {
         assert_eq!((store.lock([key]), store.value([key], 100)), (None, None));
     }
     assert_eq!(store.lock([8]).unwrap().start_ts, ts(110));
-    assert_eq!((store.len(Family::Default), store.len(Family::Lock)), (1, 1));
+    assert_eq!((store.len(ColumnFamily::Default), store.len(ColumnFamily::Lock)), (1, 1));
 }
 
 /// Returns a store where transaction 100 has finished with the record `write`, and transaction 110
@@ -257,7 +257,7 @@ fn test_resolve_rollback_written_4c() {
 /// Returns a store with eleven keys that are visible at timestamp 100, plus some later writes.
 fn scanned() -> Store {
     let store = Store::new();
-    let there: [(&[u8], u8); 11] = [
+    let visible: [(&[u8], u8); 11] = [
         (&[1], 50),
         (&[1, 23], 55),
         (&[3], 51),
@@ -270,7 +270,7 @@ fn scanned() -> Store {
         (&[150], 53),
         (&[199], 54),
     ];
-    for (key, value) in there {
+    for (key, value) in visible {
         store.put_committed(key, 80, 99, [value]);
     }
     // Writes that commit after 100. The first two started before 100.

@@ -34,7 +34,7 @@ fn names(items: Vec<Result<KvPair, KeyError>>) -> String {
 }
 
 #[test]
-fn a_lock_is_in_the_way_of_reads_at_or_above_it() {
+fn lock_blocks_reads_at_or_above_start_ts() {
     let store = locked();
     assert_eq!(get(&store, &Read::at(ts(9))).unwrap(), Some(bytes("old")));
     for version in [10, 11, u64::MAX] {
@@ -45,7 +45,7 @@ fn a_lock_is_in_the_way_of_reads_at_or_above_it() {
 }
 
 #[test]
-fn locks_that_change_nothing_or_commit_later_are_not_in_the_way() {
+fn reads_ignore_non_writing_and_pushed_locks() {
     for kind in [LockKind::Lock, LockKind::Pessimistic] {
         let store = locked();
         store.put_lock("k", &Lock { kind, ..lock() });
@@ -58,7 +58,7 @@ fn locks_that_change_nothing_or_commit_later_are_not_in_the_way() {
 }
 
 #[test]
-fn what_the_client_found_out_is_believed() {
+fn reads_honour_resolved_and_committed_lists() {
     let store = locked();
     let resolved = Read { resolved: &[10], ..Read::at(ts(20)) };
     assert_eq!(get(&store, &resolved).unwrap(), Some(bytes("old")));
@@ -75,7 +75,7 @@ fn what_the_client_found_out_is_believed() {
 }
 
 #[test]
-fn who_reads_the_newest_passes_the_primary_unless_it_may_be_committed() {
+fn latest_read_ignores_primary_lock_unless_async_commit() {
     let store = locked();
     store.put_lock("k", &Lock { primary: bytes("k"), ..lock() });
     assert_eq!(get(&store, &Read::at(TimeStamp::MAX)).unwrap(), Some(bytes("old")));
@@ -84,7 +84,7 @@ fn who_reads_the_newest_passes_the_primary_unless_it_may_be_committed() {
 }
 
 #[test]
-fn isolation_says_what_is_minded() {
+fn isolation_level_controls_lock_and_version_checks() {
     let store = locked();
     let read = Read { isolation: Isolation::ReadCommitted, ..Read::at(ts(20)) };
     assert_eq!(get(&store, &read).unwrap(), Some(bytes("old")));
@@ -110,7 +110,7 @@ fn isolation_says_what_is_minded() {
 }
 
 #[test]
-fn one_locked_key_does_not_keep_the_others_from_being_read() {
+fn batch_get_continues_past_locked_key() {
     let store = locked();
     store.put_write("a", 5, &put_record(4, "va"));
     let snapshot = store.snapshot();
@@ -122,19 +122,19 @@ fn one_locked_key_does_not_keep_the_others_from_being_read() {
 }
 
 #[test]
-fn a_row_of_records_that_change_nothing_is_passed_and_jumped_over() {
+fn reads_skip_rollback_and_lock_records() {
     let store = Store::new();
     store.put_write("k", 5, &put_record(4, "v"));
     for at in 10..40 {
         store.put_write("k", at, &Write::rollback(ts(at), at % 2 == 0));
     }
-    assert_eq!(store.got("k", 100), Some(bytes("v")));
+    assert_eq!(store.must_get("k", 100), Some(bytes("v")));
     let jump = Write { last_change: LastChange::At(ts(5)), ..Write::new(WriteKind::Lock, ts(50)) };
     store.put_write("k", 51, &jump);
-    assert_eq!(store.got("k", 100), Some(bytes("v")));
+    assert_eq!(store.must_get("k", 100), Some(bytes("v")));
     let nothing = Write { last_change: LastChange::None, ..Write::new(WriteKind::Lock, ts(50)) };
     store.put_write("l", 51, &nothing);
-    assert_eq!(store.got("l", 100), None);
+    assert_eq!(store.must_get("l", 100), None);
     for reverse in [false, true] {
         let options = ScanOptions { reverse, ..ScanOptions::limit(9) };
         assert_eq!(names(store.scan("", "", 100, &options)), "k");
@@ -158,7 +158,7 @@ fn mixed() -> Store {
 }
 
 #[test]
-fn scans_go_both_ways_over_locks_and_records() {
+fn scans_merge_locks_and_records_in_both_directions() {
     let store = mixed();
     let forward = ScanOptions::limit(100);
     let backward = ScanOptions { reverse: true, ..forward };
@@ -176,7 +176,7 @@ fn scans_go_both_ways_over_locks_and_records() {
 }
 
 #[test]
-fn a_limit_counts_errors_and_a_sample_does_not() {
+fn errors_count_towards_limit_but_not_sampling() {
     let store = mixed();
     assert_eq!(names(store.scan("", "", 20, &ScanOptions::limit(3))), "a c d!");
     let sample = ScanOptions { sample_step: 2, ..ScanOptions::limit(4) };
@@ -184,7 +184,7 @@ fn a_limit_counts_errors_and_a_sample_does_not() {
 }
 
 #[test]
-fn keys_alone_need_no_values_and_mind_locks() {
+fn key_only_scan_skips_values_but_checks_locks() {
     let store = mixed();
     store.put_write("i", 5, &Write::new(WriteKind::Put, ts(4)));
     let options = ScanOptions { key_only: true, ..ScanOptions::limit(100) };
@@ -194,14 +194,14 @@ fn keys_alone_need_no_values_and_mind_locks() {
 }
 
 #[test]
-fn a_value_that_is_missing_is_not_taken_for_none() {
+fn missing_value_is_an_error() {
     let store = Store::new();
     store.put_write("k", 5, &Write::new(WriteKind::Put, ts(4)));
     assert!(matches!(store.get("k", 9), Err(Error::ValueMissing { .. })));
 }
 
 #[test]
-fn a_damaged_record_is_an_error_that_names_its_place() {
+fn corrupt_record_error_includes_cf_and_key() {
     let store = Store::new();
     let key = txn::Key::new("k").at(ts(5));
     store.apply(&[types::Modify::Put {

@@ -26,7 +26,7 @@ fn held(store: &Store, at: u64, both: bool) -> Vec<(KeyRange, TimeStamp)> {
 }
 
 #[test]
-fn nobody_commits_at_or_before_the_start_of_the_oldest_lock() {
+fn oldest_lock_holds_back_resolved_ts() {
     let mut store = Store::new();
     assert_eq!(held(&store, 100, true), []);
     store.run(&prewrite(50, vec![put("a", "1")])).unwrap();
@@ -42,24 +42,24 @@ fn nobody_commits_at_or_before_the_start_of_the_oldest_lock() {
 }
 
 #[test]
-fn a_lock_that_promises_to_commit_later_holds_nobody_back_before_that() {
+fn min_commit_ts_lets_resolved_ts_advance() {
     let mut store = Store::new();
     store.memory.raise_max_ts(ts(70));
     let request = Prewrite { use_async_commit: true, ..prewrite(50, vec![put("a", "1")]) };
-    let answer = store.run(&request).unwrap();
-    assert_eq!(answer.min_commit_ts, ts(71));
+    let response = store.run(&request).unwrap();
+    assert_eq!(response.min_commit_ts, ts(71));
     // The lock is found in memory until it is released, and in the snapshot after that.
-    let open = |ts| store.memory.open_at(&KeyRange::all(), ts);
+    let open = |ts| store.memory.pending_locks(&KeyRange::all(), ts);
     assert_eq!(open(ts(70)), []);
     assert_eq!(open(ts(71)), [(Key::new("a").encoded().clone(), ts(70))]);
-    store.memory.release(&answer.memory_locks);
+    store.memory.release(&response.memory_locks);
     assert_eq!(open(ts(71)), []);
     assert_eq!(held(&store, 100, true), [(stored("", "m"), ts(70))]);
     assert_eq!(held(&store, 70, true), []);
 }
 
 #[test]
-fn locks_that_change_nothing_hold_nobody_back() {
+fn non_writing_locks_do_not_hold_back_resolved_ts() {
     let mut store = Store::new();
     let keys = vec![PessimisticKey { key: bytes("a"), should_not_exist: false }];
     let lock = PessimisticLock {
@@ -78,7 +78,7 @@ fn locks_that_change_nothing_hold_nobody_back() {
 
 /// The lock can be ignored, because its transaction will commit above the read timestamp.
 #[test]
-fn a_read_of_the_past_passes_locks() {
+fn stale_read_ignores_locks() {
     let mut store = Store::new();
     store.run(&prewrite(10, vec![put("a", "old")])).unwrap();
     let keys = vec![bytes("a")];
@@ -86,6 +86,6 @@ fn a_read_of_the_past_passes_locks() {
     store.run(&prewrite(20, vec![put("a", "new")])).unwrap();
     let read = Read::at(ts(20));
     assert!(read.get(&*store.snapshot(), &bytes("a")).is_err());
-    let found = read.of_the_past().get(&*store.snapshot(), &bytes("a")).unwrap();
+    let found = read.into_stale_read().get(&*store.snapshot(), &bytes("a")).unwrap();
     assert_eq!(found, Some(bytes("old")));
 }

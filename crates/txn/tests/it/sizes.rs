@@ -15,24 +15,27 @@ use crate::support::{Store, bytes, key_error, list, prewrite, put, ts};
 /// Runs and applies `command`, and checks that its size estimate is between half and all of the
 /// bytes written. Returns the estimate.
 fn check_size<C: Command>(store: &mut Store, command: &C) -> usize {
-    let changes = store.decide(command).unwrap().changes;
+    let changes = store.evaluate(command).unwrap().changes;
     let written: usize = changes.iter().map(Modify::size).sum();
-    let said = command.bytes();
-    assert!(written / 2 <= said && said <= written, "estimated {said} bytes, but wrote {written}");
+    let estimate = command.bytes();
+    assert!(
+        written / 2 <= estimate && estimate <= written,
+        "estimated {estimate} bytes, but wrote {written}"
+    );
     store.apply(&changes);
-    said
+    estimate
 }
 
 #[test]
-fn the_bytes_that_a_command_writes_are_known_from_its_request() {
+fn size_estimate_is_close_to_bytes_written() {
     let mut store = Store::new();
     let names: Vec<_> = (0..100).map(|number| format!("key {number:03}")).collect();
     let keys = list(&names);
     let primary = Bytes::from(vec![b'p'; limits::KEY_BYTES_MAX]);
     let mutations = || names.iter().map(|name| put(name, "a value")).collect();
     let locks = Prewrite { primary: primary.clone(), ..prewrite(10, mutations()) };
-    let said = check_size(&mut store, &locks);
-    assert!(100 * primary.len() < said, "the estimate should include one primary key per lock");
+    let estimate = check_size(&mut store, &locks);
+    assert!(100 * primary.len() < estimate, "the estimate should include one primary key per lock");
     let (start_ts, commit_ts) = (ts(10), ts(20));
     let commit = Commit { keys: keys.clone(), start_ts, commit_ts, missing_is_success: false };
     check_size(&mut store, &commit);
@@ -46,12 +49,12 @@ fn the_bytes_that_a_command_writes_are_known_from_its_request() {
         ..PessimisticLock::default()
     };
     check_size(&mut store, &lock);
-    store.prewritten(&Prewrite { for_update_ts: ts(40), ..prewrite(40, mutations()) });
+    store.must_prewrite(&Prewrite { for_update_ts: ts(40), ..prewrite(40, mutations()) });
     check_size(&mut store, &ResolveLocks { keys, txns: [(ts(40), ts(50))].into() });
 }
 
 #[test]
-fn an_answer_names_as_many_locks_as_can_be_resolved_at_once() {
+fn responses_limit_total_lock_size() {
     let mut store = Store::new();
     let primary = vec![b'p'; limits::KEY_BYTES_MAX];
     let names: Vec<_> = (0..3000).map(|number| format!("{number:04}")).collect();
@@ -59,16 +62,16 @@ fn an_answer_names_as_many_locks_as_can_be_resolved_at_once() {
         store.put_lock(name, &Lock::new(LockKind::Put, primary.clone(), ts(10), 1000));
     }
     let mutations = names.iter().map(|name| put(name, "v")).collect();
-    let answer = store.prewrite(&prewrite(20, mutations));
+    let response = store.prewrite(&prewrite(20, mutations));
     let is_locked = |error: &KeyError| matches!(error, KeyError::Locked(_));
-    assert!(answer.errors.iter().all(is_locked));
-    assert!((100..200).contains(&answer.errors.len()), "{} locks", answer.errors.len());
+    assert!(response.errors.iter().all(is_locked));
+    assert!((100..200).contains(&response.errors.len()), "{} locks", response.errors.len());
 
     // CheckSecondaryLocks must fail instead of truncating, because the client would treat a partial
     // list as complete.
-    let ask = |keys| CheckSecondaryLocks { keys, start_ts: ts(10) };
-    let some = store.run(&ask(list(&names[..1000]))).unwrap();
+    let check_request = |keys| CheckSecondaryLocks { keys, start_ts: ts(10) };
+    let some = store.run(&check_request(list(&names[..1000]))).unwrap();
     assert_eq!((some.locks.len(), &some.locks[999].key), (1000, &bytes("0999")));
-    let refused = key_error(store.run(&ask(list(&names))));
-    assert!(matches!(refused, KeyError::InvalidRequest(_)), "{refused:?}");
+    let rejected = key_error(store.run(&check_request(list(&names))));
+    assert!(matches!(rejected, KeyError::InvalidRequest(_)), "{rejected:?}");
 }

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-use engine::{Family, Iter, Snapshot};
+use engine::{ColumnFamily, Iter, Snapshot};
 use txn::{Read, ScanOptions, Write, WriteKind, commands::Gc};
 use types::{Bytes, KeyRange};
 
@@ -24,12 +24,12 @@ struct CountedIter {
 }
 
 impl Snapshot for Counted {
-    fn get(&self, family: Family, key: &[u8]) -> engine::Result<Option<Bytes>> {
+    fn get(&self, family: ColumnFamily, key: &[u8]) -> engine::Result<Option<Bytes>> {
         self.steps.fetch_add(1, Relaxed);
         self.inner.get(family, key)
     }
 
-    fn iter(&self, family: Family, range: &KeyRange) -> engine::Result<Box<dyn Iter>> {
+    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> engine::Result<Box<dyn Iter>> {
         let inner = self.inner.iter(family, range)?;
         Ok(Box::new(CountedIter { inner, steps: Arc::clone(&self.steps) }))
     }
@@ -109,28 +109,37 @@ fn store() -> Store {
 }
 
 #[test]
-fn a_key_with_a_thousand_versions_is_read_with_few_more_steps_than_one_with_a_single_version() {
+fn get_cost_is_bounded_with_many_versions() {
     let mut store = store();
     let one = get(&store, "one", u64::MAX);
     for version in [10, 15, 25, 10_000, 10_005, 20_009, u64::MAX] {
         let many = get(&store, "many", version);
-        assert!(many <= 5 * one, "get at {version} took {many} steps, but {one} for a key with one version");
+        assert!(
+            many <= 5 * one,
+            "get at {version} took {many} steps, but {one} for a key with one version"
+        );
     }
     let gc = Gc { keys: list(["many"]), safe_point: ts(20_015), limit: 100 };
     let mut commands = 1;
     while !store.run(&gc).unwrap().is_empty() {
         commands += 1;
     }
-    assert!(commands >= 1999 / 100, "GC should need many bounded commands, but used only {commands}");
-    assert_eq!(store.len(Family::Write), 3);
+    assert!(
+        commands >= 1999 / 100,
+        "GC should need many bounded commands, but used only {commands}"
+    );
+    assert_eq!(store.len(ColumnFamily::Write), 3);
     for version in [20_015, u64::MAX] {
         let many = get(&store, "many", version);
-        assert!(many <= 2 * one, "get at {version} took {many} steps, but {one} for a key with one version");
+        assert!(
+            many <= 2 * one,
+            "get at {version} took {many} steps, but {one} for a key with one version"
+        );
     }
 }
 
 #[test]
-fn a_scan_passes_a_thousand_versions_by_seeking() {
+fn scan_seeks_past_many_versions() {
     let mut store = store();
     for reverse in [false, true] {
         let one = scan(&store, "one", reverse);

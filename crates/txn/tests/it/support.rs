@@ -1,11 +1,11 @@
 //! An unreplicated test store. It runs commands one at a time, as the executor does, and exposes
 //! the decoded records.
 
-use engine::{Engine, Family, MemoryEngine, WriteBatch};
+use engine::{ColumnFamily, Engine, MemoryEngine, WriteBatch};
 use txn::{
     Changes, Concurrency, Error, Key, KeyError, KvPair, Lock, LockKind, Read, ScanOptions, Write,
     WriteKind,
-    commands::{Command, Mutation, MutationOp, Outcome, Prewrite, PrewriteAnswer},
+    commands::{Command, Mutation, MutationOp, Outcome, Prewrite, PrewriteResponse},
     layout::split_version,
 };
 use types::{Bytes, Cf, KeyRange, Modify, TimeStamp};
@@ -94,7 +94,10 @@ impl Store {
     /// Runs a command without applying its changes.
     ///
     /// Panics if the command modifies a key that it did not latch.
-    pub(crate) fn decide<C: Command>(&mut self, command: &C) -> Result<Outcome<C::Answer>, Error> {
+    pub(crate) fn evaluate<C: Command>(
+        &mut self,
+        command: &C,
+    ) -> Result<Outcome<C::Response>, Error> {
         if let Some(ts) = command.raises_max_ts() {
             self.memory.raise_max_ts(ts);
         }
@@ -113,33 +116,33 @@ impl Store {
     }
 
     /// Runs a command and applies its changes.
-    pub(crate) fn run<C: Command>(&mut self, command: &C) -> Result<C::Answer, Error> {
-        let outcome = self.decide(command)?;
+    pub(crate) fn run<C: Command>(&mut self, command: &C) -> Result<C::Response, Error> {
+        let outcome = self.evaluate(command)?;
         self.apply(&outcome.changes);
-        Ok(outcome.answer)
+        Ok(outcome.response)
     }
 
     /// Runs a prewrite and releases its in-memory locks.
-    pub(crate) fn prewrite(&mut self, command: &Prewrite) -> PrewriteAnswer {
-        let answer = self.run(command).unwrap();
-        self.memory.release(&answer.memory_locks);
-        answer
+    pub(crate) fn prewrite(&mut self, command: &Prewrite) -> PrewriteResponse {
+        let response = self.run(command).unwrap();
+        self.memory.release(&response.memory_locks);
+        response
     }
 
     /// Runs a prewrite and asserts that it succeeds.
-    pub(crate) fn prewritten(&mut self, command: &Prewrite) -> PrewriteAnswer {
-        let answer = self.prewrite(command);
-        assert_eq!(answer.errors, []);
-        answer
+    pub(crate) fn must_prewrite(&mut self, command: &Prewrite) -> PrewriteResponse {
+        let response = self.prewrite(command);
+        assert_eq!(response.errors, []);
+        response
     }
 
     /// Runs a prewrite, asserts that it fails with exactly one error, and returns that error.
-    pub(crate) fn refused(&mut self, command: &Prewrite) -> KeyError {
+    pub(crate) fn must_fail_prewrite(&mut self, command: &Prewrite) -> KeyError {
         let before = self.all();
-        let mut answer = self.prewrite(command);
+        let mut response = self.prewrite(command);
         assert_eq!(self.all(), before, "a rejected prewrite should not modify the store");
-        assert_eq!(answer.errors.len(), 1, "{:?}", answer.errors);
-        answer.errors.remove(0)
+        assert_eq!(response.errors.len(), 1, "{:?}", response.errors);
+        response.errors.remove(0)
     }
 
     /// Writes a lock directly to the engine.
@@ -190,26 +193,27 @@ impl Store {
 
     /// Returns the lock on `key`, if any.
     pub(crate) fn lock(&self, key: impl AsRef<[u8]>) -> Option<Lock> {
-        let found = self.snapshot().get(Family::Lock, Key::new(bytes(key)).encoded()).unwrap();
+        let found =
+            self.snapshot().get(ColumnFamily::Lock, Key::new(bytes(key)).encoded()).unwrap();
         found.map(|bytes| Lock::decode(&bytes).unwrap())
     }
 
     /// Returns the write record of `key` at exactly `commit_ts`.
     pub(crate) fn write(&self, key: impl AsRef<[u8]>, commit_ts: u64) -> Option<Write> {
         let stored = Key::new(bytes(key)).at(ts(commit_ts));
-        let found = self.snapshot().get(Family::Write, &stored).unwrap();
+        let found = self.snapshot().get(ColumnFamily::Write, &stored).unwrap();
         found.map(|bytes| Write::decode(&bytes).unwrap())
     }
 
     /// Returns the value of `key` at `start_ts` in the `default` column family.
     pub(crate) fn value(&self, key: impl AsRef<[u8]>, start_ts: u64) -> Option<Bytes> {
-        self.snapshot().get(Family::Default, &Key::new(bytes(key)).at(ts(start_ts))).unwrap()
+        self.snapshot().get(ColumnFamily::Default, &Key::new(bytes(key)).at(ts(start_ts))).unwrap()
     }
 
     /// Returns the raw contents of all column families.
-    pub(crate) fn all(&self) -> Vec<(Family, Bytes, Bytes)> {
+    pub(crate) fn all(&self) -> Vec<(ColumnFamily, Bytes, Bytes)> {
         let mut all = Vec::new();
-        for family in [Family::Default, Family::Lock, Family::Write] {
+        for family in [ColumnFamily::Default, ColumnFamily::Lock, ColumnFamily::Write] {
             let mut iter = self.snapshot().iter(family, &KeyRange::all()).unwrap();
             let mut found = iter.seek_to_first().unwrap();
             while found {
@@ -221,7 +225,7 @@ impl Store {
     }
 
     /// Returns the number of entries in a column family.
-    pub(crate) fn len(&self, family: Family) -> usize {
+    pub(crate) fn len(&self, family: ColumnFamily) -> usize {
         self.all().iter().filter(|(of, _, _)| *of == family).count()
     }
 
@@ -231,7 +235,7 @@ impl Store {
     }
 
     /// Like `get`, but panics on an error.
-    pub(crate) fn got(&self, key: impl AsRef<[u8]>, version: u64) -> Option<Bytes> {
+    pub(crate) fn must_get(&self, key: impl AsRef<[u8]>, version: u64) -> Option<Bytes> {
         self.get(key, version).unwrap()
     }
 

@@ -22,7 +22,7 @@ fn status(primary: &str, lock_ts: TimeStamp, current_ts: TimeStamp) -> CheckTxnS
     CheckTxnStatus { primary: bytes(primary), lock_ts, current_ts, ..CheckTxnStatus::default() }
 }
 
-fn asynchronous(start_ts: u64, keys: &[&str]) -> Prewrite {
+fn async_prewrite(start_ts: u64, keys: &[&str]) -> Prewrite {
     let mutations = keys.iter().map(|key| put(key, "v")).collect();
     let secondaries = list(&keys[1..]);
     Prewrite { use_async_commit: true, secondaries, ..prewrite(start_ts, mutations) }
@@ -46,7 +46,7 @@ fn is_self_rolled_back(error: &KeyError) -> bool {
 
 /// Trap 1: a rollback record that decides a transaction must survive later rollbacks.
 #[test]
-fn a_late_prewrite_fails_after_any_number_of_other_rollbacks() {
+fn late_prewrite_fails_after_other_rollbacks() {
     let mut store = Store::new();
     let check = CheckSecondaryLocks { keys: list(["k"]), start_ts: ts(10) };
     assert_eq!(store.run(&check).unwrap(), SecondaryLocks::default());
@@ -54,49 +54,49 @@ fn a_late_prewrite_fails_after_any_number_of_other_rollbacks() {
         store.run(&BatchRollback { keys: list(["k"]), start_ts: ts(start_ts) }).unwrap();
     }
     assert_eq!(store.write("k", 10), Some(Write::rollback(ts(10), true)));
-    store.refused(&prewrite(10, vec![put("k", "v")]));
+    store.must_fail_prewrite(&prewrite(10, vec![put("k", "v")]));
     // A pessimistic prewrite skips the rollback records of other transactions, but must still find
     // its own.
     let mut late = prewrite(10, vec![put("k", "v")]);
     (late.for_update_ts, late.is_retry) = (ts(10), true);
-    assert!(is_self_rolled_back(&store.refused(&late)));
+    assert!(is_self_rolled_back(&store.must_fail_prewrite(&late)));
 }
 
 /// Trap 2: a rollback must neither overwrite a commit record at the same timestamp nor be lost.
 #[test]
-fn a_rollback_at_the_timestamp_of_a_commit_goes_into_the_commits_record() {
+fn overlapped_rollback_is_flagged_in_commit_record() {
     let mut store = Store::new();
     store.put_write("k", 20, &put_record(10, "v"));
     store.run(&Cleanup { key: bytes("k"), start_ts: ts(20), current_ts: ts(0) }).unwrap();
     let record = store.write("k", 20).unwrap();
     assert_eq!(record, Write { has_overlapped_rollback: true, ..put_record(10, "v") });
-    assert_eq!(store.got("k", 20), Some(bytes("v")));
-    assert!(is_self_rolled_back(&store.refused(&prewrite(20, vec![put("k", "w")]))));
+    assert_eq!(store.must_get("k", 20), Some(bytes("v")));
+    assert!(is_self_rolled_back(&store.must_fail_prewrite(&prewrite(20, vec![put("k", "w")]))));
     let missing = store.run(&commit(20, 30, &["k"]));
     assert!(matches!(key_error(missing), KeyError::TxnLockNotFound { .. }));
     let again = Cleanup { key: bytes("k"), start_ts: ts(20), current_ts: ts(0) };
-    let outcome = store.decide(&again).unwrap();
-    assert_eq!((outcome.changes, outcome.answer), (vec![], None));
+    let outcome = store.evaluate(&again).unwrap();
+    assert_eq!((outcome.changes, outcome.response), (vec![], None));
 }
 
 /// Trap 2: an overlapped rollback is also recorded when a client aborts before its prewrite
 /// arrives.
 #[test]
-fn a_prewrite_that_was_given_up_stays_so_at_the_timestamp_of_a_commit() {
+fn overlapped_batch_rollback_blocks_late_prewrite() {
     let mut store = Store::new();
     store.put_write("k", 20, &put_record(10, "v"));
-    let give_up = BatchRollback { keys: list(["k"]), start_ts: ts(20) };
-    assert_eq!(give_up.raises_max_ts(), Some(ts(20)));
-    store.run(&give_up).unwrap();
-    assert_eq!(store.got("k", 20), Some(bytes("v")));
-    assert!(is_self_rolled_back(&store.refused(&asynchronous(20, &["k"]))));
+    let rollback = BatchRollback { keys: list(["k"]), start_ts: ts(20) };
+    assert_eq!(rollback.raises_max_ts(), Some(ts(20)));
+    store.run(&rollback).unwrap();
+    assert_eq!(store.must_get("k", 20), Some(bytes("v")));
+    assert!(is_self_rolled_back(&store.must_fail_prewrite(&async_prewrite(20, &["k"]))));
 }
 
 /// Trap 2: a commit must preserve an earlier rollback record at its commit timestamp.
 #[test]
-fn a_commit_at_the_timestamp_of_a_rollback_keeps_it() {
+fn commit_preserves_overlapped_rollback() {
     let mut store = Store::new();
-    store.prewritten(&asynchronous(10, &["k"]));
+    store.must_prewrite(&async_prewrite(10, &["k"]));
     assert_eq!(store.lock("k").unwrap().min_commit_ts, ts(11));
     // Roll back transaction 20 on the key that transaction 10 has locked.
     let mut check = status("k", ts(20), ts(25));
@@ -106,17 +106,17 @@ fn a_commit_at_the_timestamp_of_a_rollback_keeps_it() {
     assert_eq!(store.write("k", 20), Some(Write::rollback(ts(20), true)));
     store.run(&commit(10, 20, &["k"])).unwrap();
     assert!(store.write("k", 20).unwrap().has_overlapped_rollback);
-    assert_eq!(store.got("k", 20), Some(bytes("v")));
-    assert!(is_self_rolled_back(&store.refused(&prewrite(20, vec![put("k", "w")]))));
+    assert_eq!(store.must_get("k", 20), Some(bytes("v")));
+    assert!(is_self_rolled_back(&store.must_fail_prewrite(&prewrite(20, vec![put("k", "w")]))));
 }
 
 /// Trap 2: a lock does not need to track rollbacks below its `min_commit_ts`, because it cannot
 /// commit there.
 #[test]
-fn a_lock_that_commits_later_does_not_remember_a_rollback() {
+fn lock_ignores_rollback_below_min_commit_ts() {
     let mut store = Store::new();
     store.memory.raise_max_ts(ts(30));
-    store.prewritten(&asynchronous(10, &["k"]));
+    store.must_prewrite(&async_prewrite(10, &["k"]));
     store.run(&Cleanup { key: bytes("k"), start_ts: ts(20), current_ts: ts(0) }).unwrap();
     assert_eq!(store.lock("k").unwrap().rollback_ts, []);
 }
@@ -124,7 +124,7 @@ fn a_lock_that_commits_later_does_not_remember_a_rollback() {
 /// Trap 3: a rollback cannot resurrect a collected version, because GC is a replicated command that
 /// removes the same records on every replica.
 #[test]
-fn a_rollback_after_gc_brings_nothing_back() {
+fn rollback_after_gc_does_not_resurrect_data() {
     let mut store = Store::new();
     store.put_write("k", 20, &put_record(10, "v"));
     store.put_write("k", 30, &Write::new(WriteKind::Delete, ts(29)));
@@ -132,13 +132,13 @@ fn a_rollback_after_gc_brings_nothing_back() {
     assert_eq!(store.run(&gc).unwrap(), Vec::<types::Bytes>::new());
     assert_eq!(store.all(), []);
     store.run(&Cleanup { key: bytes("k"), start_ts: ts(20), current_ts: ts(0) }).unwrap();
-    assert_eq!(store.got("k", 100), None);
+    assert_eq!(store.must_get("k", 100), None);
 }
 
 /// Trap 4: a command that reads or rolls back at a timestamp must raise `max_ts` before its
 /// snapshot is taken.
 #[test]
-fn what_reads_or_ends_a_transaction_raises_max_ts() {
+fn reading_and_rollback_commands_raise_max_ts() {
     let key = bytes("k");
     let raised = |command: &dyn Fn() -> Option<TimeStamp>| command();
     let cleanup = Cleanup { key: key.clone(), start_ts: ts(7), current_ts: ts(9) };
@@ -162,14 +162,14 @@ fn what_reads_or_ends_a_transaction_raises_max_ts() {
 /// Traps 4 and 13: no transaction may commit at exactly the `for_update_ts` of a pessimistic lock
 /// that was lost.
 #[test]
-fn a_lock_that_was_lost_is_not_taken_again_over_a_commit_at_its_timestamp() {
+fn relocking_after_lost_lock_detects_async_commit() {
     let mut store = Store::new();
     let request = pessimistic(3, 4, "k");
     store.run(&request).unwrap();
     let mut check = status("k", ts(3), TimeStamp::MAX);
     check.resolving_pessimistic_lock = true;
     store.run(&check).unwrap();
-    let commit_ts = store.prewritten(&asynchronous(2, &["k"])).min_commit_ts;
+    let commit_ts = store.must_prewrite(&async_prewrite(2, &["k"])).min_commit_ts;
     assert_eq!(commit_ts, ts(5));
     store.run(&commit(2, 5, &["k"])).unwrap();
     let again = store.run(&request);
@@ -179,13 +179,13 @@ fn a_lock_that_was_lost_is_not_taken_again_over_a_commit_at_its_timestamp() {
 /// Trap 4: either the commit timestamp is above the read timestamp, or the reader encounters the
 /// lock.
 #[test]
-fn an_asynchronous_commit_is_above_every_read_and_in_the_way_of_later_ones() {
+fn async_commit_exceeds_max_ts_and_blocks_later_reads() {
     let mut store = Store::new();
     store.memory.raise_max_ts(ts(50));
-    let outcome = store.decide(&asynchronous(10, &["k"])).unwrap();
-    assert_eq!(outcome.answer.min_commit_ts, ts(51));
+    let outcome = store.evaluate(&async_prewrite(10, &["k"])).unwrap();
+    assert_eq!(outcome.response.min_commit_ts, ts(51));
     // The prewrite is not applied yet, so the lock exists only in the in-memory table.
-    assert_eq!(store.got("k", 60), None);
+    assert_eq!(store.must_get("k", 60), None);
     let key = bytes("k");
     assert_eq!(store.memory.check_key(&key, &Read::at(ts(50))), Ok(()));
     let blocked = store.memory.check_key(&key, &Read::at(ts(51)));
@@ -196,140 +196,148 @@ fn an_asynchronous_commit_is_above_every_read_and_in_the_way_of_later_ones() {
     assert!(store.memory.check_no_lock(&range, ts(10)).is_err());
     assert!(store.memory.check_no_lock(&range, ts(9)).is_ok());
     store.apply(&outcome.changes);
-    store.memory.release(&outcome.answer.memory_locks);
+    store.memory.release(&outcome.response.memory_locks);
     assert!(store.memory.is_empty());
     assert!(matches!(key_error(store.get("k", 51)), KeyError::Locked(_)));
 }
 
 /// Trap 5: a command that computes a commit timestamp must make a new leader sync `max_ts` first.
 #[test]
-fn who_is_given_a_timestamp_needs_to_know_all_reads() {
-    let asked = asynchronous(10, &["a", "b"]);
-    let at_once = Prewrite { use_async_commit: false, try_one_pc: true, ..asked.clone() };
-    let plain = Prewrite { use_async_commit: false, ..asked.clone() };
-    assert!(asked.needs_max_ts() && at_once.needs_max_ts() && !plain.needs_max_ts());
+fn async_commit_and_one_pc_need_synced_max_ts() {
+    let async_commit = async_prewrite(10, &["a", "b"]);
+    let one_pc = Prewrite { use_async_commit: false, try_one_pc: true, ..async_commit.clone() };
+    let plain = Prewrite { use_async_commit: false, ..async_commit.clone() };
+    assert!(async_commit.needs_max_ts() && one_pc.needs_max_ts() && !plain.needs_max_ts());
 }
 
 /// Trap 7: only the request flags select the commit protocol. A list of secondaries does not enable
 /// async commit.
 #[test]
-fn a_transaction_gets_the_commit_that_it_asks_for() {
+fn prewrite_uses_requested_commit_protocol() {
     let mut store = Store::new();
-    let plain = Prewrite { use_async_commit: false, ..asynchronous(10, &["a", "b"]) };
-    assert_eq!(store.prewritten(&plain).min_commit_ts, TimeStamp::ZERO);
+    let plain = Prewrite { use_async_commit: false, ..async_prewrite(10, &["a", "b"]) };
+    assert_eq!(store.must_prewrite(&plain).min_commit_ts, TimeStamp::ZERO);
     assert!(!store.lock("a").unwrap().use_async_commit);
-    let answer = store.prewritten(&asynchronous(20, &["c", "d"]));
-    assert_eq!(answer.min_commit_ts, ts(21));
+    let response = store.must_prewrite(&async_prewrite(20, &["c", "d"]));
+    assert_eq!(response.min_commit_ts, ts(21));
     assert_eq!(store.lock("c").unwrap().secondaries, list(["d"]));
     assert_eq!(store.lock("d").unwrap().secondaries, list::<&str>([]));
-    let at_once = Prewrite { try_one_pc: true, ..asynchronous(30, &["e", "f"]) };
-    let answer = store.prewritten(&at_once);
-    assert_eq!((answer.one_pc_commit_ts, answer.min_commit_ts), (ts(31), TimeStamp::ZERO));
+    let one_pc = Prewrite { try_one_pc: true, ..async_prewrite(30, &["e", "f"]) };
+    let response = store.must_prewrite(&one_pc);
+    assert_eq!((response.one_pc_commit_ts, response.min_commit_ts), (ts(31), TimeStamp::ZERO));
     assert_eq!((store.lock("e"), store.write("e", 31)), (None, Some(put_record(30, "v"))));
-    assert_eq!(store.got("f", 31), Some(bytes("v")));
+    assert_eq!(store.must_get("f", 31), Some(bytes("v")));
 }
 
 /// Trap 7: if `max_commit_ts` cannot be met, the prewrite reports the fallback and writes ordinary
 /// 2PC locks.
 #[test]
-fn a_timestamp_that_would_be_too_late_makes_the_request_fall_back() {
+fn prewrite_falls_back_above_max_commit_ts() {
     for try_one_pc in [false, true] {
         let mut store = Store::new();
         store.memory.raise_max_ts(ts(50));
         let request =
-            Prewrite { max_commit_ts: ts(40), try_one_pc, ..asynchronous(10, &["a", "b"]) };
-        let answer = store.prewritten(&request);
-        assert_eq!(answer, Default::default());
+            Prewrite { max_commit_ts: ts(40), try_one_pc, ..async_prewrite(10, &["a", "b"]) };
+        let response = store.must_prewrite(&request);
+        assert_eq!(response, Default::default());
         assert!(store.memory.is_empty(), "the fallback should leave no in-memory locks");
         let lock = store.lock("a").unwrap();
         assert!(!lock.use_async_commit && lock.secondaries.is_empty());
         assert_eq!(lock.min_commit_ts, TimeStamp::ZERO);
         // A retry without `max_commit_ts` still uses 2PC, because the existing locks do.
         let again = Prewrite { max_commit_ts: TimeStamp::ZERO, ..request };
-        assert_eq!(store.prewritten(&again), Default::default());
+        assert_eq!(store.must_prewrite(&again), Default::default());
     }
 }
 
 /// Trap 8: a prewrite must be idempotent, because the client resends it if the response is lost.
 #[test]
-fn a_prewrite_that_is_sent_again_succeeds_with_the_same_timestamp() {
+fn retried_prewrite_returns_same_timestamp() {
     let mut store = Store::new();
-    let request = asynchronous(10, &["a", "b"]);
-    let first = store.prewritten(&request);
+    let request = async_prewrite(10, &["a", "b"]);
+    let first = store.must_prewrite(&request);
     store.memory.raise_max_ts(ts(50));
     let before = store.all();
-    assert_eq!(store.prewritten(&request).min_commit_ts, first.min_commit_ts);
+    assert_eq!(store.must_prewrite(&request).min_commit_ts, first.min_commit_ts);
     assert_eq!(store.all(), before);
     // Retry after a lock resolver has committed the transaction.
     store.run(&commit(10, 11, &["a", "b"])).unwrap();
     let before = store.all();
-    assert_eq!(store.prewritten(&request).min_commit_ts, ts(11));
-    let at_once = Prewrite { try_one_pc: true, ..request };
-    assert_eq!(store.prewritten(&at_once).one_pc_commit_ts, ts(11));
+    assert_eq!(store.must_prewrite(&request).min_commit_ts, ts(11));
+    let one_pc = Prewrite { try_one_pc: true, ..request };
+    assert_eq!(store.must_prewrite(&one_pc).one_pc_commit_ts, ts(11));
     assert_eq!(store.all(), before);
     assert!(store.memory.is_empty());
     // Retry after another transaction has locked one of the keys.
-    store.prewritten(&prewrite(60, vec![put("a", "w")]));
-    assert_eq!(store.prewritten(&asynchronous(10, &["a", "b"])).min_commit_ts, ts(11));
+    store.must_prewrite(&prewrite(60, vec![put("a", "w")]));
+    assert_eq!(store.must_prewrite(&async_prewrite(10, &["a", "b"])).min_commit_ts, ts(11));
 }
 
 /// Trap 9: a key that was locked but not changed must still cause write conflicts.
 #[test]
-fn a_lock_leaves_a_record_and_readers_see_through_it() {
+fn lock_record_conflicts_with_writers_but_not_readers() {
     let mut store = Store::new();
     store.put_write("k", 5, &put_record(4, "v"));
-    store.prewritten(&prewrite(10, vec![mutation(MutationOp::Lock, "k", "")]));
-    assert_eq!(store.got("k", 15), Some(bytes("v")), "a lock-only prewrite should not block reads");
+    store.must_prewrite(&prewrite(10, vec![mutation(MutationOp::Lock, "k", "")]));
+    assert_eq!(
+        store.must_get("k", 15),
+        Some(bytes("v")),
+        "a lock-only prewrite should not block reads"
+    );
     store.run(&commit(10, 20, &["k"])).unwrap();
     let last_change = LastChange::At(ts(5));
     let record = Write { last_change, ..Write::new(WriteKind::Lock, ts(10)) };
     assert_eq!(store.write("k", 20), Some(record));
-    store.refused(&prewrite(15, vec![put("k", "w")]));
-    assert_eq!(store.got("k", 25), Some(bytes("v")));
+    store.must_fail_prewrite(&prewrite(15, vec![put("k", "w")]));
+    assert_eq!(store.must_get("k", 25), Some(bytes("v")));
     let pairs = store.scan("", "", 25, &ScanOptions::limit(10));
     assert_eq!(pairs[0].as_ref().unwrap().value, bytes("v"));
 }
 
 /// Trap 10: a transaction's rollback record must block it even if newer versions exist.
 #[test]
-fn a_rollback_below_newer_versions_is_found() {
+fn own_rollback_is_found_below_newer_versions() {
     let mut store = Store::new();
     store.put_write("k", 10, &Write::rollback(ts(10), false));
     store.put_write("k", 20, &put_record(15, "v"));
-    store.refused(&prewrite(10, vec![put("k", "w")]));
+    store.must_fail_prewrite(&prewrite(10, vec![put("k", "w")]));
     let mut retry = prewrite(10, vec![put("k", "w")]);
     (retry.for_update_ts, retry.is_retry) = (ts(30), true);
-    assert!(is_self_rolled_back(&store.refused(&retry)));
+    assert!(is_self_rolled_back(&store.must_fail_prewrite(&retry)));
     let late = store.run(&pessimistic(10, 30, "k"));
     assert!(matches!(key_error(late), KeyError::PessimisticLockRolledBack { .. }));
 }
 
 /// Trap 11: lock expiry depends only on the request's `current_ts`, not on the store's clock.
 #[test]
-fn the_time_of_a_lock_is_over_when_the_asking_client_says_so() {
+fn lock_expiry_uses_request_timestamp() {
     let mut store = Store::new();
     store.put_lock("k", &Lock::new(LockKind::Put, "k", ms(100), 8));
     let alive = store.run(&status("k", ms(100), ms(108))).unwrap();
     assert_eq!((alive.lock_ttl, alive.action), (8, TxnAction::None));
-    let over = store.run(&status("k", ms(100), ms(109))).unwrap();
-    assert_eq!(over.action, TxnAction::TtlExpireRollback);
+    let expired = store.run(&status("k", ms(100), ms(109))).unwrap();
+    assert_eq!(expired.action, TxnAction::TtlExpireRollback);
     store.put_lock("l", &Lock::new(LockKind::Put, "l", ms(100), u64::MAX));
-    let over = store.run(&status("l", ms(100), TimeStamp::MAX)).unwrap();
-    assert_eq!(over.action, TxnAction::TtlExpireRollback, "TimeStamp::MAX should expire every lock");
+    let expired = store.run(&status("l", ms(100), TimeStamp::MAX)).unwrap();
+    assert_eq!(
+        expired.action,
+        TxnAction::TtlExpireRollback,
+        "TimeStamp::MAX should expire every lock"
+    );
 }
 
 /// Trap 12: a reader may bypass a lock only if the pushed `min_commit_ts` is persisted.
 #[test]
-fn a_pushed_transaction_can_not_commit_below_the_reader() {
+fn pushed_transaction_cannot_commit_below_reader() {
     let mut store = Store::new();
     let request = Prewrite { min_commit_ts: ts(11), ..prewrite(10, vec![put("k", "v")]) };
-    store.prewritten(&request);
+    store.must_prewrite(&request);
     let mut check = status("k", ts(10), ts(30));
     check.caller_start_ts = ts(50);
-    let answer = store.run(&check).unwrap();
-    assert_eq!(answer.action, TxnAction::MinCommitTsPushed);
+    let response = store.run(&check).unwrap();
+    assert_eq!(response.action, TxnAction::MinCommitTsPushed);
     assert_eq!(store.lock("k").unwrap().min_commit_ts, ts(51));
-    assert_eq!(store.got("k", 50), None, "the reader should bypass the pushed lock");
+    assert_eq!(store.must_get("k", 50), None, "the reader should bypass the pushed lock");
     let error = key_error(store.run(&commit(10, 50, &["k"])));
     let KeyError::CommitTsExpired { key, min_commit_ts, .. } = error else { panic!("{error}") };
     assert_eq!((key, min_commit_ts), (bytes("k"), ts(51)));
@@ -338,41 +346,44 @@ fn a_pushed_transaction_can_not_commit_below_the_reader() {
 
 /// Trap 12: a lock with a zero `min_commit_ts` must not be pushed.
 #[test]
-fn a_transaction_without_a_smallest_commit_timestamp_is_not_pushed() {
+fn lock_without_min_commit_ts_is_not_pushed() {
     let mut store = Store::new();
-    store.prewritten(&prewrite(10, vec![put("k", "v")]));
+    store.must_prewrite(&prewrite(10, vec![put("k", "v")]));
     let mut check = status("k", ts(10), ts(30));
     check.caller_start_ts = ts(50);
-    let outcome = store.decide(&check).unwrap();
-    assert_eq!((outcome.changes, outcome.answer.action), (vec![], TxnAction::None));
+    let outcome = store.evaluate(&check).unwrap();
+    assert_eq!((outcome.changes, outcome.response.action), (vec![], TxnAction::None));
 }
 
 /// Trap 13: a prewrite must verify that the pessimistic lock has the `for_update_ts` that the
 /// client expects.
 #[test]
-fn a_lock_that_was_taken_again_later_is_not_the_one_that_was_meant() {
+fn prewrite_rejects_lock_with_unexpected_for_update_ts() {
     let mut store = Store::new();
     store.run(&pessimistic(10, 20, "k")).unwrap();
     let mut request = prewrite(10, vec![put("k", "v")]);
     request.mutations[0].pessimistic = PessimisticAction::DoPessimisticCheck;
     (request.for_update_ts, request.for_update_ts_constraints) = (ts(30), vec![(0, ts(15))]);
     let lost = KeyError::PessimisticLockNotFound { start_ts: ts(10), key: bytes("k") };
-    assert_eq!(store.refused(&request), lost);
+    assert_eq!(store.must_fail_prewrite(&request), lost);
     request.for_update_ts_constraints = vec![(0, ts(20))];
-    store.prewritten(&request);
+    store.must_prewrite(&request);
 }
 
 /// Trap 14: a delayed pessimistic lock request must not lock a key for a transaction that has
 /// ended.
 #[test]
-fn a_stale_pessimistic_lock_request_does_not_lock_again() {
+fn stale_pessimistic_lock_request_is_rejected() {
     let mut store = Store::new();
     store.put_write("k", 20, &put_record(10, "v"));
     let late = store.run(&pessimistic(10, 30, "k"));
     assert!(matches!(key_error(late), KeyError::Committed { .. }));
-    store.prewritten(&prewrite(40, vec![put("l", "v")]));
+    store.must_prewrite(&prewrite(40, vec![put("l", "v")]));
     let late = store.run(&pessimistic(40, 40, "l"));
-    assert!(matches!(key_error(late), KeyError::InvalidRequest(_)), "a prewritten lock should not be downgraded");
+    assert!(
+        matches!(key_error(late), KeyError::InvalidRequest(_)),
+        "a prewritten lock should not be downgraded"
+    );
     assert_eq!(store.lock("l").unwrap().kind, LockKind::Put);
 }
 
@@ -380,25 +391,25 @@ fn a_stale_pessimistic_lock_request_does_not_lock_again() {
 /// new lock could never be resolved, because the transaction has already committed below that
 /// lock's `min_commit_ts`.
 #[test]
-fn a_stale_prewrite_without_a_check_does_not_lock_again() {
+fn stale_unchecked_prewrite_does_not_relock() {
     let mut store = Store::new();
-    let mut request = asynchronous(10, &["k"]);
+    let mut request = async_prewrite(10, &["k"]);
     request.for_update_ts = ts(10);
-    store.prewritten(&request);
+    store.must_prewrite(&request);
     store.run(&commit(10, 11, &["k"])).unwrap();
     store.memory.raise_max_ts(ts(50));
-    assert_eq!(store.prewritten(&request).min_commit_ts, ts(11));
+    assert_eq!(store.must_prewrite(&request).min_commit_ts, ts(11));
     assert_eq!(store.lock("k"), None);
 }
 
 /// Trap 15: a scan returns each lock in key order among the pairs, and counts it towards the limit.
 #[test]
-fn a_scan_names_locked_keys_among_the_pairs() {
+fn scan_returns_locks_in_key_order() {
     let mut store = Store::new();
     store.put_write("a", 5, &put_record(4, "v"));
     store.put_write("b", 5, &put_record(4, "v"));
     store.put_write("d", 5, &put_record(4, "v"));
-    store.prewritten(&prewrite(10, vec![put("b", "w"), put("c", "w")]));
+    store.must_prewrite(&prewrite(10, vec![put("b", "w"), put("c", "w")]));
     let items = store.scan("", "", 20, &ScanOptions::limit(3));
     let keys: Vec<_> = items
         .iter()
@@ -413,13 +424,13 @@ fn a_scan_names_locked_keys_among_the_pairs() {
 
 /// The outcome of an async-commit transaction can only be determined from its secondaries.
 #[test]
-fn a_transaction_with_asynchronous_commit_is_never_ended_at_its_primary_alone() {
+fn check_txn_status_does_not_expire_async_commit_lock() {
     let mut store = Store::new();
-    store.prewritten(&asynchronous(10, &["a", "b"]));
+    store.must_prewrite(&async_prewrite(10, &["a", "b"]));
     let mut check = status("a", ts(10), TimeStamp::MAX);
-    let outcome = store.decide(&check).unwrap();
+    let outcome = store.evaluate(&check).unwrap();
     assert_eq!(outcome.changes, []);
-    let lock = outcome.answer.lock.unwrap();
+    let lock = outcome.response.lock.unwrap();
     assert_eq!((lock.use_async_commit, lock.secondaries), (true, list(["b"])));
     let secondaries = CheckSecondaryLocks { keys: list(["b"]), start_ts: ts(10) };
     assert_eq!(store.run(&secondaries).unwrap().locks.len(), 1);

@@ -13,7 +13,7 @@ fn found(store: &Store, since: u64, until: u64, limit: usize) -> Written {
 }
 
 #[test]
-fn a_lock_that_may_become_a_version_is_as_good_as_one() {
+fn lists_keys_with_pending_put_or_delete() {
     let store = Store::new();
     for key in ["a", "b", "c", "d"] {
         store.put_write(key, 5, &put_record(4, "old"));

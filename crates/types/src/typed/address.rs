@@ -49,8 +49,14 @@ impl Address {
 }
 
 /// Splits a list of addresses at commas, semicolons and whitespace, without validating them.
-pub fn several(text: &str) -> impl Iterator<Item = &str> {
+pub fn split_list(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| c == ',' || c == ';' || c.is_whitespace()).filter(|one| !one.is_empty())
+}
+
+/// The former name of [`split_list`].
+#[deprecated(note = "renamed to `split_list`")]
+pub fn several(text: &str) -> impl Iterator<Item = &str> {
+    split_list(text)
 }
 
 /// Extracts `HOST:PORT` from an address or an `http` URL.
@@ -77,7 +83,7 @@ pub fn host_port_with_tls(text: &str) -> Result<&str, AddressError> {
 }
 
 fn parts(text: &str) -> Result<(&str, &str, u16), AddressError> {
-    let wrong = || AddressError::Malformed(text.to_owned());
+    let malformed = || AddressError::Malformed(text.to_owned());
     let trimmed = text.trim();
     let host_port = match trimmed.split_once("://") {
         None => trimmed,
@@ -87,15 +93,17 @@ fn parts(text: &str) -> Result<(&str, &str, u16), AddressError> {
         Some((scheme, _)) if scheme.eq_ignore_ascii_case("https") => {
             return Err(AddressError::Tls(trimmed.to_owned()));
         }
-        Some(_) => return Err(wrong()),
+        Some(_) => return Err(malformed()),
     };
-    let (host, port) = host_port.rsplit_once(':').ok_or_else(wrong)?;
-    let port = port.parse().map_err(|_| wrong())?;
+    let (host, port) = host_port.rsplit_once(':').ok_or_else(malformed)?;
+    let port = port.parse().map_err(|_| malformed())?;
     let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         Some(inner) if inner.parse::<Ipv6Addr>().is_ok() => inner,
-        Some(_) => return Err(wrong()),
+        Some(_) => return Err(malformed()),
         // Reject IPv6 addresses without brackets, because the port would be ambiguous.
-        None if host.is_empty() || host.contains([':', '/', ' ', '@', ',']) => return Err(wrong()),
+        None if host.is_empty() || host.contains([':', '/', ' ', '@', ',']) => {
+            return Err(malformed());
+        }
         None => host,
     };
     Ok((host_port, host, port))
@@ -130,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_and_written_the_same() {
+    fn addresses_round_trip_and_malformed_ones_fail() {
         for text in [
             "127.0.0.1:20160",
             "localhost:0",
@@ -156,8 +164,8 @@ mod tests {
             "ftp://h:1",
             "a:1,b:2",
         ] {
-            let refused = AddressError::Malformed(text.to_owned());
-            assert_eq!(text.parse::<Address>(), Err(refused), "{text}");
+            let expected = AddressError::Malformed(text.to_owned());
+            assert_eq!(text.parse::<Address>(), Err(expected), "{text}");
         }
         assert_eq!(host_port("https://h:1"), Err(AddressError::Tls("https://h:1".to_owned())));
         for text in ["https://h:1", " HTTPS://h:1/ ", "http://h:1", "h:1"] {
@@ -168,8 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn several_addresses_stand_in_one_text() {
-        let found = |text| several(text).collect::<Vec<_>>();
+    fn splits_address_lists() {
+        let found = |text| split_list(text).collect::<Vec<_>>();
         assert_eq!(found("a:1, b:2 c:3;http://d:4,"), ["a:1", "b:2", "c:3", "http://d:4"]);
         assert_eq!(found(" "), [""; 0]);
     }

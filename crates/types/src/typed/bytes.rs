@@ -7,7 +7,10 @@
 pub fn key(text: &str) -> Result<Vec<u8>, String> {
     let Some(digits) = text.strip_prefix("0x") else { return unescape(text) };
     from_hex(digits).filter(|key| !key.is_empty()).ok_or_else(|| {
-        format!("\"{text}\" is not hexadecimal; to use it as a literal key, write \\x30{}", &text[1..])
+        format!(
+            "\"{text}\" is not hexadecimal; to use it as a literal key, write \\x30{}",
+            &text[1..]
+        )
     })
 }
 
@@ -56,7 +59,9 @@ fn escaped(text: &str) -> Result<(u8, usize), String> {
             let digits: String = text.chars().skip(1).take(2).collect();
             return match from_hex(&digits).as_deref() {
                 Some([byte]) => Ok((*byte, 3)),
-                _ => Err(format!("invalid escape \"\\x{digits}\": \\x must be followed by two hexadecimal digits")),
+                _ => Err(format!(
+                    "invalid escape \"\\x{digits}\": \\x must be followed by two hexadecimal digits"
+                )),
             };
         }
         '0'..='9' => {
@@ -65,11 +70,16 @@ fn escaped(text: &str) -> Result<(u8, usize), String> {
                 ("0", _) => Ok((0, 1)),
                 (_, Ok(byte)) if digits.len() == 3 => Ok((byte, 3)),
                 _ => Err(format!(
-                    "invalid escape \"\\{digits}\": use three octal digits (\\000 to \\377), or \\x and two hexadecimal digits"
+                    "invalid escape \"\\{digits}\": use three octal digits (\\000 to \\377), or \
+                     \\x and two hexadecimal digits"
                 )),
             };
         }
-        other => return Err(format!("unknown escape \"\\{other}\": write \\\\ for a literal backslash")),
+        other => {
+            return Err(format!(
+                "unknown escape \"\\{other}\": write \\\\ for a literal backslash"
+            ));
+        }
     };
     Ok((byte, 1))
 }
@@ -109,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_read_in_all_their_forms() {
+    fn parses_all_key_syntaxes() {
         for (text, bytes) in [
             ("hello", &b"hello"[..]),
             ("", b""),
@@ -125,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_mean_two_keys_is_none() {
+    fn rejects_invalid_and_ambiguous_keys() {
         for text in [
             "0xabc", "0xzz", "0x", "0x+1", "a\\", "a\\q", "a\\x4", "\\xgg", "\\xé1", "\\01", "\\1",
             "\\400", "\\089", "\\é",
@@ -135,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_carry_any_byte() {
+    fn url_decoding_handles_arbitrary_bytes() {
         assert_eq!(from_url("a%FF%00%2b+b"), b"a\xff\0+ b");
         assert_eq!(from_url("100%"), b"100%");
         assert_eq!(from_url("%zz%4"), b"%zz%4");

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_alone_is_seconds_and_units_add_up() {
+    fn parses_bare_seconds_and_compound_units() {
         for (text, millis) in [
             ("0", 0),
             ("0s", 0),
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn rejects_invalid_durations() {
         for text in [
             "",
             " ",

@@ -67,7 +67,7 @@ impl FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ByteSize, String> {
-        let wrong =
+        let invalid =
             || format!("\"{text}\" is not a size: write a number and a unit, such as 256MiB");
         let trimmed = text.trim();
         let digits =
@@ -75,19 +75,19 @@ impl FromStr for ByteSize {
         let (number, unit) = trimmed.split_at(digits);
         let unit = unit.trim().to_ascii_lowercase();
         let (shift, _) =
-            UNITS.iter().find(|(_, names)| names.contains(&unit.as_str())).ok_or_else(wrong)?;
+            UNITS.iter().find(|(_, names)| names.contains(&unit.as_str())).ok_or_else(invalid)?;
 
         let too_large = || format!("\"{text}\" is too large for a 64-bit size");
         let Some((whole, fraction)) = number.split_once('.') else {
-            let n: u64 = number.parse().map_err(|_| wrong())?;
+            let n: u64 = number.parse().map_err(|_| invalid())?;
             return n.checked_mul(1 << shift).map(ByteSize).ok_or_else(too_large);
         };
         // Parse fractions such as "1.5GiB" with integer arithmetic, allowing up to six decimals.
         if whole.is_empty() || fraction.is_empty() || fraction.len() > 6 {
-            return Err(wrong());
+            return Err(invalid());
         }
-        let n: u128 = format!("{whole}{fraction}").parse().map_err(|_| wrong())?;
-        let scale = 10u128.pow(u32::try_from(fraction.len()).map_err(|_| wrong())?);
+        let n: u128 = format!("{whole}{fraction}").parse().map_err(|_| invalid())?;
+        let scale = 10u128.pow(u32::try_from(fraction.len()).map_err(|_| invalid())?);
         let bytes = n.checked_mul(1 << shift).ok_or_else(too_large)? / scale;
         u64::try_from(bytes).map(ByteSize).map_err(|_| too_large())
     }
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn rejects_invalid_sizes() {
         for text in [
             "",
             "MiB",
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn written_sizes_read_back_the_same() {
+    fn formatted_sizes_round_trip() {
         for bytes in
             [0, 1, 1023, 1024, 1025, 256 << 20, (256 << 20) + 1, 1 << 30, 3 << 29, u64::MAX]
         {

@@ -21,7 +21,7 @@ pub(super) struct Graph {
 }
 
 /// The properties to check in order, each with the edge kinds that a violating cycle may contain.
-const NAMES: [(&str, &[Edge]); 4] = [
+const PROPERTIES: [(&str, &[Edge]); 4] = [
     ("G0: no write cycles", &[Edge::WriteWrite]),
     ("G1c: no cyclic information flow", &[Edge::WriteWrite, Edge::WriteRead]),
     (G_SINGLE, &[Edge::WriteWrite, Edge::WriteRead, Edge::ReadWrite]),
@@ -75,11 +75,11 @@ impl Graph {
     /// Checks that the graph has no cycles other than write skew. `show` formats a transaction for
     /// the report.
     pub(super) fn check(&self, show: impl Fn(usize) -> String) -> Verdict {
-        for (name, kinds) in NAMES {
-            if let Some(circle) = self.circle(kinds) {
-                let is_fork = name == G_SINGLE && !self.has_single();
+        for (name, kinds) in PROPERTIES {
+            if let Some(cycle) = self.find_cycle(kinds) {
+                let is_fork = name == G_SINGLE && !self.has_g_single();
                 let name = if is_fork { LONG_FORK } else { name };
-                let steps = circle.iter().filter(|(node, _)| *node < self.transactions);
+                let steps = cycle.iter().filter(|(node, _)| *node < self.transactions);
                 let steps: Vec<String> =
                     steps.map(|(node, edge)| format!("{} -{edge:?}->", show(*node))).collect();
                 return Err(Violation::new(name, steps.join(" ")));
@@ -89,7 +89,7 @@ impl Graph {
     }
 
     /// Returns true if some cycle has exactly one `rw` edge and otherwise only `ww` and `wr` edges.
-    fn has_single(&self) -> bool {
+    fn has_g_single(&self) -> bool {
         let flows = |edge: Edge| matches!(edge, Edge::WriteWrite | Edge::WriteRead);
         let reaches = |from: usize, to: usize| {
             let (mut left, mut seen) = (vec![from], vec![false; self.edges.len()]);
@@ -108,26 +108,26 @@ impl Graph {
 
     /// Finds a cycle that uses only the given edge kinds and has no two consecutive `rw` edges.
     /// Returns its nodes, each with its outgoing edge.
-    fn circle(&self, kinds: &[Edge]) -> Option<Vec<(usize, Edge)>> {
+    fn find_cycle(&self, kinds: &[Edge]) -> Option<Vec<(usize, Edge)>> {
         #[derive(Clone, Copy, PartialEq, Eq)]
         enum Seen {
-            Never,
-            OnTheWay,
+            Unvisited,
+            OnStack,
             Done,
         }
-        let mut seen = vec![[Seen::Never; 2]; self.edges.len()];
+        let mut seen = vec![[Seen::Unvisited; 2]; self.edges.len()];
         for start in 0..self.edges.len() {
-            if seen[start][0] != Seen::Never {
+            if seen[start][0] != Seen::Unvisited {
                 continue;
             }
             // The DFS stack. Each entry has the index of the next edge to try.
-            let mut way: Vec<(Visit, usize)> = vec![((start, false), 0)];
-            seen[start][0] = Seen::OnTheWay;
-            while let Some(((node, after_rw), tried)) = way.last_mut() {
+            let mut stack: Vec<(Visit, usize)> = vec![((start, false), 0)];
+            seen[start][0] = Seen::OnStack;
+            while let Some(((node, after_rw), tried)) = stack.last_mut() {
                 let (node, after_rw) = (*node, *after_rw);
                 let Some((next, edge)) = self.edges[node].get(*tried).copied() else {
                     seen[node][usize::from(after_rw)] = Seen::Done;
-                    way.pop();
+                    stack.pop();
                     continue;
                 };
                 *tried += 1;
@@ -137,16 +137,16 @@ impl Graph {
                 }
                 match seen[next][usize::from(is_rw)] {
                     Seen::Done => {}
-                    Seen::Never => {
-                        seen[next][usize::from(is_rw)] = Seen::OnTheWay;
-                        way.push(((next, is_rw), 0));
+                    Seen::Unvisited => {
+                        seen[next][usize::from(is_rw)] = Seen::OnStack;
+                        stack.push(((next, is_rw), 0));
                     }
-                    Seen::OnTheWay => {
-                        let begin = way.iter().position(|(place, _)| *place == (next, is_rw))?;
+                    Seen::OnStack => {
+                        let begin = stack.iter().position(|(visit, _)| *visit == (next, is_rw))?;
                         let step = |&((node, _), tried): &(Visit, usize)| {
                             (node, self.edges[node][tried - 1].1)
                         };
-                        return Some(way[begin..].iter().map(step).collect());
+                        return Some(stack[begin..].iter().map(step).collect());
                     }
                 }
             }

@@ -5,23 +5,23 @@ use super::*;
 
 /// A test transaction: its invocation and completion times, its reads and its appends. A completion
 /// time of 0 marks it as indeterminate.
-struct Line {
+struct TestTxn {
     times: (u64, u64),
     reads: &'static [(u64, &'static [u64])],
     appends: &'static [(u64, u64)],
 }
 
-fn line(
+fn txn(
     times: (u64, u64),
     reads: &'static [(u64, &'static [u64])],
     appends: &'static [(u64, u64)],
-) -> Line {
-    Line { times, reads, appends }
+) -> TestTxn {
+    TestTxn { times, reads, appends }
 }
 
-fn history(lines: &[Line]) -> History {
+fn history(txns: &[TestTxn]) -> History {
     let mut history = History::default();
-    for Line { times: (begin, end), reads, appends } in lines {
+    for TestTxn { times: (begin, end), reads, appends } in txns {
         let transaction = history.begin(*begin);
         reads.iter().for_each(|(key, list)| history.read(transaction, *key, list.to_vec()));
         appends.iter().for_each(|(key, element)| history.append(transaction, *key, *element));
@@ -32,19 +32,19 @@ fn history(lines: &[Line]) -> History {
     history
 }
 
-fn anomaly(lines: &[Line]) -> &'static str {
-    history(lines).check().unwrap_err().property.split(':').next().unwrap()
+fn anomaly(txns: &[TestTxn]) -> &'static str {
+    history(txns).check().unwrap_err().property.split(':').next().unwrap()
 }
 
 #[test]
-fn what_happens_one_after_the_other_is_explained() {
+fn accepts_serial_history() {
     let good = [
-        line((1, 2), &[(1, &[])], &[(1, 10)]),
-        line((3, 0), &[(1, &[10])], &[(1, 11), (1, 12)]),
-        line((5, 6), &[(1, &[10, 11, 12]), (2, &[])], &[(2, 20)]),
-        line((7, 8), &[(1, &[10, 11, 12]), (2, &[20])], &[]),
+        txn((1, 2), &[(1, &[])], &[(1, 10)]),
+        txn((3, 0), &[(1, &[10])], &[(1, 11), (1, 12)]),
+        txn((5, 6), &[(1, &[10, 11, 12]), (2, &[])], &[(2, 20)]),
+        txn((7, 8), &[(1, &[10, 11, 12]), (2, &[20])], &[]),
         // An indeterminate transaction that never took effect.
-        line((9, 0), &[], &[(2, 21)]),
+        txn((9, 0), &[], &[(2, 21)]),
     ];
     history(&good).check().unwrap();
     assert_eq!(history(&good).len(), 5);
@@ -52,28 +52,28 @@ fn what_happens_one_after_the_other_is_explained() {
 }
 
 #[test]
-fn write_skew_is_permitted() {
+fn accepts_write_skew() {
     let both_see_nothing = [
-        line((1, 10), &[(1, &[]), (2, &[])], &[(1, 10)]),
-        line((2, 11), &[(1, &[]), (2, &[])], &[(2, 20)]),
-        line((12, 13), &[(1, &[10]), (2, &[20])], &[]),
+        txn((1, 10), &[(1, &[]), (2, &[])], &[(1, 10)]),
+        txn((2, 11), &[(1, &[]), (2, &[])], &[(2, 20)]),
+        txn((12, 13), &[(1, &[10]), (2, &[20])], &[]),
     ];
     history(&both_see_nothing).check().unwrap();
 }
 
 #[test]
-fn writes_in_two_orders_are_g0() {
-    let lines = [
-        line((1, 10), &[], &[(1, 10), (2, 20)]),
-        line((2, 11), &[], &[(1, 11), (2, 21)]),
-        line((3, 12), &[(1, &[10, 11]), (2, &[21, 20])], &[]),
+fn detects_g0_write_cycle() {
+    let txns = [
+        txn((1, 10), &[], &[(1, 10), (2, 20)]),
+        txn((2, 11), &[], &[(1, 11), (2, 21)]),
+        txn((3, 12), &[(1, &[10, 11]), (2, &[21, 20])], &[]),
     ];
-    assert_eq!(anomaly(&lines), "G0");
+    assert_eq!(anomaly(&txns), "G0");
 }
 
 #[test]
-fn what_was_aborted_is_not_read() {
-    let mut history = history(&[line((1, 2), &[(1, &[10])], &[])]);
+fn detects_g1a_aborted_read() {
+    let mut history = history(&[txn((1, 2), &[(1, &[10])], &[])]);
     let aborted = history.begin(3);
     history.append(aborted, 1, 10);
     history.aborted(aborted);
@@ -81,84 +81,83 @@ fn what_was_aborted_is_not_read() {
 }
 
 #[test]
-fn half_a_transaction_is_not_read() {
-    let lines = [line((1, 10), &[], &[(1, 10), (1, 11)]), line((2, 9), &[(1, &[10])], &[])];
-    assert_eq!(anomaly(&lines), "G1b");
+fn detects_g1b_intermediate_read() {
+    let txns = [txn((1, 10), &[], &[(1, 10), (1, 11)]), txn((2, 9), &[(1, &[10])], &[])];
+    assert_eq!(anomaly(&txns), "G1b");
 }
 
 #[test]
-fn transactions_that_read_each_other_are_g1c() {
-    let lines =
-        [line((1, 10), &[(2, &[20])], &[(1, 10)]), line((2, 11), &[(1, &[10])], &[(2, 20)])];
-    assert_eq!(anomaly(&lines), "G1c");
+fn detects_g1c_cyclic_information_flow() {
+    let txns = [txn((1, 10), &[(2, &[20])], &[(1, 10)]), txn((2, 11), &[(1, &[10])], &[(2, 20)])];
+    assert_eq!(anomaly(&txns), "G1c");
 }
 
 #[test]
-fn a_reader_who_sees_half_of_a_commit_is_g_single() {
-    let lines = [
-        line((1, 10), &[], &[(1, 10), (2, 20)]),
-        line((2, 11), &[(1, &[10]), (2, &[])], &[]),
-        line((12, 13), &[(2, &[20])], &[]),
+fn detects_read_skew_as_g_single() {
+    let txns = [
+        txn((1, 10), &[], &[(1, 10), (2, 20)]),
+        txn((2, 11), &[(1, &[10]), (2, &[])], &[]),
+        txn((12, 13), &[(2, &[20])], &[]),
     ];
-    assert_eq!(anomaly(&lines), "G-single");
+    assert_eq!(anomaly(&txns), "G-single");
 }
 
 #[test]
-fn an_update_that_is_lost_is_found() {
+fn detects_lost_update_as_g_single() {
     // Both transactions read an empty list and then appended to it.
-    let lines = [
-        line((1, 10), &[(1, &[])], &[(1, 10)]),
-        line((2, 11), &[(1, &[])], &[(1, 11)]),
-        line((12, 13), &[(1, &[10, 11])], &[]),
+    let txns = [
+        txn((1, 10), &[(1, &[])], &[(1, 10)]),
+        txn((2, 11), &[(1, &[])], &[(1, 11)]),
+        txn((12, 13), &[(1, &[10, 11])], &[]),
     ];
-    assert_eq!(anomaly(&lines), "G-single");
+    assert_eq!(anomaly(&txns), "G-single");
 }
 
 #[test]
-fn readers_who_disagree_about_who_was_first_are_a_long_fork() {
-    let lines = [
-        line((1, 10), &[], &[(1, 10)]),
-        line((2, 11), &[], &[(2, 20)]),
-        line((3, 12), &[(1, &[10]), (2, &[])], &[]),
-        line((4, 13), &[(1, &[]), (2, &[20])], &[]),
-        line((14, 15), &[(1, &[10]), (2, &[20])], &[]),
+fn detects_long_fork() {
+    let txns = [
+        txn((1, 10), &[], &[(1, 10)]),
+        txn((2, 11), &[], &[(2, 20)]),
+        txn((3, 12), &[(1, &[10]), (2, &[])], &[]),
+        txn((4, 13), &[(1, &[]), (2, &[20])], &[]),
+        txn((14, 15), &[(1, &[10]), (2, &[20])], &[]),
     ];
-    assert_eq!(anomaly(&lines), "long fork");
+    assert_eq!(anomaly(&txns), "long fork");
 }
 
 #[test]
-fn who_begins_after_an_answer_sees_what_it_is_about() {
+fn detects_stale_read_after_acknowledged_commit() {
     let stale = [
-        line((1, 2), &[], &[(1, 10)]),
-        line((3, 4), &[(1, &[])], &[]),
-        line((5, 6), &[(1, &[10])], &[]),
+        txn((1, 2), &[], &[(1, 10)]),
+        txn((3, 4), &[(1, &[])], &[]),
+        txn((5, 6), &[(1, &[10])], &[]),
     ];
     assert_eq!(anomaly(&stale), "transactions see commits that completed before they began");
     let at_the_same_time = [
-        line((1, 4), &[], &[(1, 10)]),
-        line((2, 3), &[(1, &[])], &[]),
-        line((5, 6), &[(1, &[10])], &[]),
+        txn((1, 4), &[], &[(1, 10)]),
+        txn((2, 3), &[(1, &[])], &[]),
+        txn((5, 6), &[(1, &[10])], &[]),
     ];
     history(&at_the_same_time).check().unwrap();
 }
 
 #[test]
-fn what_was_acknowledged_and_is_not_there_is_lost() {
-    let lines = [line((1, 2), &[], &[(1, 10)]), line((3, 4), &[(1, &[])], &[])];
-    assert_eq!(anomaly(&lines), "no acknowledged append is lost");
+fn detects_lost_append() {
+    let txns = [txn((1, 2), &[], &[(1, 10)]), txn((3, 4), &[(1, &[])], &[])];
+    assert_eq!(anomaly(&txns), "no acknowledged append is lost");
 }
 
 #[test]
-fn lists_that_are_no_lists_are_found() {
-    let of = |list| anomaly(&[line((1, 2), &[], &[(1, 10), (1, 11)]), line((3, 4), list, &[])]);
+fn detects_invalid_lists() {
+    let of = |list| anomaly(&[txn((1, 2), &[], &[(1, 10), (1, 11)]), txn((3, 4), list, &[])]);
     assert_eq!(of(&[(1, &[10, 12])]), "reads return only appended elements");
     assert_eq!(of(&[(1, &[10, 11, 10])]), "lists contain no duplicate elements");
     assert_eq!(of(&[(1, &[10, 11]), (1, &[11, 10])]), "G1b");
     let swapped = [
-        line((1, 2), &[], &[(1, 10)]),
-        line((3, 4), &[], &[(1, 11)]),
-        line((5, 6), &[(1, &[10, 11])], &[]),
-        line((7, 8), &[(1, &[11, 10])], &[]),
+        txn((1, 2), &[], &[(1, 10)]),
+        txn((3, 4), &[], &[(1, 11)]),
+        txn((5, 6), &[(1, &[10, 11])], &[]),
+        txn((7, 8), &[(1, &[11, 10])], &[]),
     ];
     assert_eq!(anomaly(&swapped), "reads of a list are prefixes of one another");
 }
@@ -166,7 +165,7 @@ fn lists_that_are_no_lists_are_found() {
 /// Generates random histories that satisfy snapshot isolation, which must pass. Then adds a stale
 /// read to each history, which must fail.
 #[test]
-fn histories_of_a_real_order_are_explained_and_their_damage_is_found() {
+fn accepts_random_valid_histories_and_detects_stale_read() {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut below = |bound: u64| {
         state ^= state << 13;
@@ -181,8 +180,8 @@ fn histories_of_a_real_order_are_explained_and_their_damage_is_found() {
         let mut past = vec![lists.clone()];
         for number in 0..40 {
             let at = past.len() - 1 - below(3.min(past.len() as u64)) as usize;
-            let moment = 100 * at as u64 + number + 1;
-            let transaction = history.begin(moment);
+            let begin = 100 * at as u64 + number + 1;
+            let transaction = history.begin(begin);
             let keys = [below(3), below(3)];
             for key in keys {
                 history.read(transaction, key, past[at][key as usize].clone());

@@ -28,12 +28,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Action, Content, Seen};
 
 /// The search gives up after visiting this many configurations, plus one per completion.
-const WORLDS_MAX: usize = 2_000_000;
+const CONFIGURATIONS_MAX: usize = 2_000_000;
 
 /// An operation to linearize before time `end`. An `end` of `u64::MAX` means that it may never take
 /// effect.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Certain {
+pub(super) struct Candidate {
     pub(super) action: Action,
     pub(super) seen: Seen,
     pub(super) end: u64,
@@ -41,51 +41,51 @@ pub(super) struct Certain {
 
 /// The part of a partial linearization that affects the rest of the search.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct World {
+struct Configuration {
     content: Content,
     /// The pending operations that are already linearized, sorted by index.
-    happened: Vec<usize>,
+    linearized: Vec<usize>,
 }
 
-impl World {
-    fn has(&self, number: usize) -> bool {
-        self.happened.binary_search(&number).is_ok()
+impl Configuration {
+    fn is_linearized(&self, index: usize) -> bool {
+        self.linearized.binary_search(&index).is_ok()
     }
 
-    fn happens(&mut self, number: usize) {
-        if let Err(at) = self.happened.binary_search(&number) {
-            self.happened.insert(at, number);
+    fn linearize(&mut self, index: usize) {
+        if let Err(at) = self.linearized.binary_search(&index) {
+            self.linearized.insert(at, index);
         }
     }
 }
 
 /// A completion event, by which its operation must be linearized.
 #[derive(Debug)]
-pub(super) struct Answer {
-    pub(super) moment: u64,
+pub(super) struct Completion {
+    pub(super) time: u64,
     /// The index of the operation that completed.
-    pub(super) number: usize,
+    pub(super) index: usize,
     /// The operations pending at this time, including this one, ordered by completion time.
     /// Indeterminate deletes are counted in `deletes` instead.
-    under_way: Vec<usize>,
+    pending: Vec<usize>,
     /// The number of indeterminate deletes invoked so far.
     deletes: u32,
 }
 
 /// The reason why the search found no linearization.
-pub(super) enum Stuck<'a> {
+pub(super) enum SearchFailure<'a> {
     /// No linearization gets past this completion. `held` has the register states with which the
     /// search reached it.
-    Unexplained { answer: &'a Answer, held: BTreeSet<Content> },
+    NotLinearizable { completion: &'a Completion, held: BTreeSet<Content> },
     /// The search exceeded its configuration limit.
-    TooMany { worlds: usize, answer: &'a Answer },
+    LimitExceeded { configurations: usize, completion: &'a Completion },
 }
 
 /// A frame of the depth-first search: a configuration at a completion whose operation is not
 /// linearized yet.
 struct Frame {
-    answer: usize,
-    world: World,
+    completion: usize,
+    config: Configuration,
     /// The number of indeterminate deletes linearized so far.
     used: u32,
     /// The next candidate to try. This is an index into the pending operations, or one past them
@@ -94,75 +94,84 @@ struct Frame {
 }
 
 pub(super) struct Search {
-    certain: BTreeMap<usize, Certain>,
+    operations: BTreeMap<usize, Candidate>,
     /// Maps each value to the operations that observed it.
-    seers: BTreeMap<u64, Vec<usize>>,
+    observers: BTreeMap<u64, Vec<usize>>,
     /// The completion events in time order.
-    answers: Vec<Answer>,
+    completions: Vec<Completion>,
 }
 
 impl Search {
     /// Prepares a search. `events` has the invocations (`false`) and completions (`true`) of the
     /// operations in time order.
-    pub(super) fn new(certain: BTreeMap<usize, Certain>, moments: &[(u64, bool, usize)]) -> Search {
-        let mut seers: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
-        for (number, operation) in &certain {
+    pub(super) fn new(
+        operations: BTreeMap<usize, Candidate>,
+        events: &[(u64, bool, usize)],
+    ) -> Search {
+        let mut observers: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
+        for (index, operation) in &operations {
             if let Seen::Was(Some(value)) = operation.seen {
-                seers.entry(value).or_default().push(*number);
+                observers.entry(value).or_default().push(*index);
             }
         }
-        let mut answers = Vec::new();
-        let mut under_way: BTreeSet<(u64, usize)> = BTreeSet::new();
+        let mut completions = Vec::new();
+        let mut pending: BTreeSet<(u64, usize)> = BTreeSet::new();
         let mut deletes = 0;
-        for &(moment, is_end, number) in moments {
-            let operation = certain[&number];
+        for &(time, is_end, index) in events {
+            let operation = operations[&index];
             if is_end {
-                let numbers = under_way.iter().map(|(_, number)| *number).collect();
-                answers.push(Answer { moment, number, under_way: numbers, deletes });
-                under_way.remove(&(moment, number));
+                let indexes = pending.iter().map(|(_, index)| *index).collect();
+                completions.push(Completion { time, index, pending: indexes, deletes });
+                pending.remove(&(time, index));
             } else if operation.action == Action::Delete && operation.end == u64::MAX {
                 deletes += 1;
             } else {
-                under_way.insert((operation.end, number));
+                pending.insert((operation.end, index));
             }
         }
-        Search { certain, seers, answers }
+        Search { operations, observers, completions }
     }
 
     /// Searches for a linearization that is consistent with every response.
-    pub(super) fn run(&self) -> Result<(), Stuck<'_>> {
-        let mut known: BTreeMap<(usize, World), u32> = BTreeMap::new();
+    pub(super) fn run(&self) -> Result<(), SearchFailure<'_>> {
+        let mut visited: BTreeMap<(usize, Configuration), u32> = BTreeMap::new();
         let (mut furthest, mut held) = (0, BTreeSet::new());
-        let begin = World { content: None, happened: Vec::new() };
+        let begin = Configuration { content: None, linearized: Vec::new() };
         let mut path = Vec::new();
-        let mut entered = Some(Frame { answer: 0, world: begin, used: 0, next: 0 });
+        let mut entered = Some(Frame { completion: 0, config: begin, used: 0, next: 0 });
         loop {
-            if let Some(mut place) = entered.take() {
-                self.settle(&mut place);
-                if place.answer == self.answers.len() {
+            if let Some(mut frame) = entered.take() {
+                self.advance(&mut frame);
+                if frame.completion == self.completions.len() {
                     return Ok(());
                 }
-                if furthest < place.answer {
-                    furthest = place.answer;
+                if furthest < frame.completion {
+                    furthest = frame.completion;
                     held.clear();
                 }
-                if furthest == place.answer {
-                    held.insert(place.world.content);
+                if furthest == frame.completion {
+                    held.insert(frame.config.content);
                 }
-                let before = known.get(&(place.answer, place.world.clone()));
-                if before.is_none_or(|used| place.used < *used) {
-                    known.insert((place.answer, place.world.clone()), place.used);
-                    path.push(place);
+                let before = visited.get(&(frame.completion, frame.config.clone()));
+                if before.is_none_or(|used| frame.used < *used) {
+                    visited.insert((frame.completion, frame.config.clone()), frame.used);
+                    path.push(frame);
                 }
-                if self.answers.len() + WORLDS_MAX < known.len() {
-                    let answer = &self.answers[furthest];
-                    return Err(Stuck::TooMany { worlds: known.len(), answer });
+                if self.completions.len() + CONFIGURATIONS_MAX < visited.len() {
+                    let completion = &self.completions[furthest];
+                    return Err(SearchFailure::LimitExceeded {
+                        configurations: visited.len(),
+                        completion,
+                    });
                 }
             }
-            let Some(place) = path.last_mut() else {
-                return Err(Stuck::Unexplained { answer: &self.answers[furthest], held });
+            let Some(frame) = path.last_mut() else {
+                return Err(SearchFailure::NotLinearizable {
+                    completion: &self.completions[furthest],
+                    held,
+                });
             };
-            entered = self.step(place);
+            entered = self.step(frame);
             if entered.is_none() {
                 path.pop();
             }
@@ -171,63 +180,68 @@ impl Search {
 
     /// Advances `frame` to the next completion whose operation is not linearized yet. Read-only
     /// operations that match the current state are linearized eagerly, which is always safe.
-    fn settle(&self, place: &mut Frame) {
-        while let Some(answer) = self.answers.get(place.answer) {
-            for other in &answer.under_way {
-                let operation = self.certain[other];
-                if looks(operation) && fits(operation, place.world.content) {
-                    place.world.happens(*other);
+    fn advance(&self, frame: &mut Frame) {
+        while let Some(completion) = self.completions.get(frame.completion) {
+            for other in &completion.pending {
+                let operation = self.operations[other];
+                if is_read_only(operation) && is_consistent(operation, frame.config.content) {
+                    frame.config.linearize(*other);
                 }
             }
-            let Ok(at) = place.world.happened.binary_search(&answer.number) else { return };
-            place.world.happened.remove(at);
-            place.answer += 1;
+            let Ok(at) = frame.config.linearized.binary_search(&completion.index) else { return };
+            frame.config.linearized.remove(at);
+            frame.completion += 1;
         }
     }
 
     /// Linearizes the next untried candidate and returns the resulting frame, or `None` if no
     /// candidates remain.
-    fn step(&self, place: &mut Frame) -> Option<Frame> {
-        let Answer { under_way, deletes, moment, .. } = &self.answers[place.answer];
-        let Frame { answer, world, used, next } = place;
-        while let Some(other) = under_way.get(*next) {
+    fn step(&self, frame: &mut Frame) -> Option<Frame> {
+        let Completion { pending, deletes, time, .. } = &self.completions[frame.completion];
+        let Frame { completion, config, used, next } = frame;
+        while let Some(other) = pending.get(*next) {
             *next += 1;
-            let operation = self.certain[other];
-            if world.has(*other) || looks(operation) || !fits(operation, world.content) {
+            let operation = self.operations[other];
+            if config.is_linearized(*other)
+                || is_read_only(operation)
+                || !is_consistent(operation, config.content)
+            {
                 continue;
             }
-            let content = effect(operation.action, world.content);
-            if content == world.content || self.may_go(world, *other, *moment) {
-                let mut world = World { content, happened: world.happened.clone() };
-                world.happens(*other);
-                return Some(Frame { answer: *answer, world, used: *used, next: 0 });
+            let content = effect(operation.action, config.content);
+            if content == config.content || self.may_overwrite(config, *other, *time) {
+                let mut config = Configuration { content, linearized: config.linearized.clone() };
+                config.linearize(*other);
+                return Some(Frame { completion: *completion, config, used: *used, next: 0 });
             }
         }
-        let is_tried = under_way.len() < *next;
-        *next = under_way.len() + 1;
-        let is_possible = *used < *deletes && world.content.is_some();
-        if is_tried || !is_possible || !self.may_go(world, usize::MAX, *moment) {
+        let is_tried = pending.len() < *next;
+        *next = pending.len() + 1;
+        let is_possible = *used < *deletes && config.content.is_some();
+        if is_tried || !is_possible || !self.may_overwrite(config, usize::MAX, *time) {
             return None;
         }
-        let world = World { content: None, happened: world.happened.clone() };
-        Some(Frame { answer: *answer, world, used: *used + 1, next: 0 })
+        let config = Configuration { content: None, linearized: config.linearized.clone() };
+        Some(Frame { completion: *completion, config, used: *used + 1, next: 0 })
     }
 
     /// Returns true if operation `by` may overwrite the register's value. A value is never written
     /// again, so all of its other observers must already be linearized.
-    fn may_go(&self, world: &World, by: usize, moment: u64) -> bool {
-        let seers = world.content.and_then(|value| self.seers.get(&value));
-        seers.is_none_or(|seers| {
-            seers
-                .iter()
-                .all(|seer| *seer == by || self.certain[seer].end < moment || world.has(*seer))
+    fn may_overwrite(&self, config: &Configuration, by: usize, time: u64) -> bool {
+        let observers = config.content.and_then(|value| self.observers.get(&value));
+        observers.is_none_or(|observers| {
+            observers.iter().all(|observer| {
+                *observer == by
+                    || self.operations[observer].end < time
+                    || config.is_linearized(*observer)
+            })
         })
     }
 }
 
 /// Returns true if the operation's response shows that it changed nothing. This covers reads,
 /// failed swaps and deletes of an absent key.
-fn looks(operation: Certain) -> bool {
+fn is_read_only(operation: Candidate) -> bool {
     match (operation.action, operation.seen) {
         (Action::Read, _) => true,
         (Action::Swap { expected, .. }, Seen::WasNot(was)) => was == expected,
@@ -236,7 +250,7 @@ fn looks(operation: Certain) -> bool {
     }
 }
 
-pub(super) fn fits(operation: Certain, content: Content) -> bool {
+pub(super) fn is_consistent(operation: Candidate, content: Content) -> bool {
     match operation.seen {
         Seen::Nothing => true,
         Seen::Was(was) => was == content,

@@ -1,7 +1,7 @@
 //! Tests for the linearizability checker, mostly on small histories with a known verdict.
 
 use super::{
-    search::{effect, fits},
+    search::{effect, is_consistent},
     *,
 };
 
@@ -12,7 +12,7 @@ fn history(lines: &[(Action, u64, u64, Seen)]) -> History {
     for &(action, begin, end, seen) in lines {
         let operation = history.begin(action, begin);
         if end > 0 {
-            history.answered(operation, end, seen);
+            history.completed(operation, end, seen);
         }
     }
     history
@@ -29,7 +29,7 @@ fn property(lines: &[(Action, u64, u64, Seen)]) -> &'static str {
 }
 
 #[test]
-fn what_follows_in_time_sees_what_was_before() {
+fn accepts_sequential_history() {
     let good = [
         (Action::Read, 1, 2, was(None)),
         (Action::Put(1), 3, 4, was(None)),
@@ -41,7 +41,7 @@ fn what_follows_in_time_sees_what_was_before() {
 }
 
 #[test]
-fn a_lost_write_is_found() {
+fn detects_lost_write() {
     assert_eq!(
         property(&[(Action::Put(1), 1, 2, NOTHING), (Action::Read, 3, 4, was(None))]),
         "linearizability"
@@ -49,7 +49,7 @@ fn a_lost_write_is_found() {
 }
 
 #[test]
-fn a_stale_read_is_found() {
+fn detects_stale_read() {
     let lines = [
         (Action::Put(1), 1, 2, NOTHING),
         (Action::Put(2), 3, 4, NOTHING),
@@ -59,7 +59,7 @@ fn a_stale_read_is_found() {
 }
 
 #[test]
-fn a_read_that_goes_back_while_a_write_is_open_is_found() {
+fn detects_read_regression_during_indeterminate_write() {
     let lines = [
         (Action::Put(1), 1, 2, NOTHING),
         (Action::Put(2), 3, 0, NOTHING),
@@ -71,7 +71,7 @@ fn a_read_that_goes_back_while_a_write_is_open_is_found() {
 }
 
 #[test]
-fn a_deletion_without_answer_may_come_late_and_only_once() {
+fn indeterminate_delete_applies_late_but_only_once() {
     let late = [
         (Action::Delete, 1, 0, NOTHING),
         (Action::Put(1), 2, 3, NOTHING),
@@ -88,25 +88,25 @@ fn a_deletion_without_answer_may_come_late_and_only_once() {
 }
 
 #[test]
-fn a_refused_write_that_shows_up_is_found() {
+fn detects_visible_rejected_write() {
     let mut history = History::default();
     let put = history.begin(Action::Put(1), 1);
-    history.refused(put);
+    history.rejected(put);
     let read = history.begin(Action::Read, 2);
-    history.answered(read, 3, was(Some(1)));
+    history.completed(read, 3, was(Some(1)));
     let property = history.check().unwrap_err().property;
     assert_eq!(property, "rejected writes never take effect");
 }
 
 #[test]
-fn an_invented_value_and_one_from_the_future_are_found() {
+fn detects_unwritten_and_future_values() {
     assert_eq!(property(&[(Action::Read, 1, 2, was(Some(9)))]), "reads return written values");
     let early = [(Action::Read, 1, 2, was(Some(1))), (Action::Put(1), 3, 4, NOTHING)];
     assert_eq!(property(&early), "reads return written values");
 }
 
 #[test]
-fn two_swaps_that_both_took_place_are_found() {
+fn detects_two_successful_conflicting_swaps() {
     let lines = [
         (Action::Swap { expected: None, new: 1 }, 1, 5, was(None)),
         (Action::Swap { expected: None, new: 2 }, 2, 6, was(None)),
@@ -115,31 +115,31 @@ fn two_swaps_that_both_took_place_are_found() {
 }
 
 #[test]
-fn a_failed_swap_that_says_only_that_it_failed_is_explained_or_not() {
+fn failed_swap_requires_a_mismatching_state() {
     let fails = (Action::Swap { expected: None, new: 2 }, 3, 4, Seen::WasNot(None));
     history(&[(Action::Put(1), 1, 0, NOTHING), fails]).check().unwrap();
     assert_eq!(property(&[fails]), "linearizability");
 }
 
 /// Checks linearizability by brute force, trying every order of the operations.
-fn by_definition(history: &History) -> bool {
+fn brute_force_check(history: &History) -> bool {
     fn search(left: &mut Vec<Entry>, content: Content) -> bool {
         if left.iter().all(|entry| matches!(entry.state, State::Open)) {
             return true;
         }
         let end = |entry: &Entry| match entry.state {
-            State::Answered { end, .. } => end,
+            State::Completed { end, .. } => end,
             _ => u64::MAX,
         };
         let first_end = left.iter().map(end).min().unwrap_or(u64::MAX);
         for at in 0..left.len() {
             let entry = left[at];
             let seen = match entry.state {
-                State::Answered { seen, .. } => seen,
+                State::Completed { seen, .. } => seen,
                 _ => Seen::Nothing,
             };
-            let certain = Certain { action: entry.action, seen, end: 0 };
-            if entry.begin > first_end || !fits(certain, content) {
+            let certain = Candidate { action: entry.action, seen, end: 0 };
+            if entry.begin > first_end || !is_consistent(certain, content) {
                 continue;
             }
             let taken = left.remove(at);
@@ -151,14 +151,14 @@ fn by_definition(history: &History) -> bool {
         }
         false
     }
-    let refused = |entry: &Entry| matches!(entry.state, State::Refused);
-    search(&mut history.entries.iter().copied().filter(|entry| !refused(entry)).collect(), None)
+    let is_rejected = |entry: &Entry| matches!(entry.state, State::Rejected);
+    search(&mut history.entries.iter().copied().filter(|entry| !is_rejected(entry)).collect(), None)
 }
 
 /// A small xorshift random number generator, which keeps this crate free of dependencies.
-struct Numbers(u64);
+struct Rng(u64);
 
-impl Numbers {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -168,50 +168,50 @@ impl Numbers {
 }
 
 #[test]
-fn the_verdict_is_the_definitions_on_small_histories() {
-    let mut numbers = Numbers(0x1234_5678_9abc_def1);
+fn matches_brute_force_on_random_histories() {
+    let mut rng = Rng(0x1234_5678_9abc_def1);
     let mut verdicts = [0u32, 0];
     for _ in 0..30_000 {
-        let count = 2 + numbers.below(5);
-        let mut moments: Vec<u64> = (1..=2 * count).collect();
-        for _ in 0..numbers.below(8) {
-            let at = numbers.below(2 * count - 1) as usize;
-            moments.swap(at, at + 1);
+        let count = 2 + rng.below(5);
+        let mut times: Vec<u64> = (1..=2 * count).collect();
+        for _ in 0..rng.below(8) {
+            let at = rng.below(2 * count - 1) as usize;
+            times.swap(at, at + 1);
         }
         let mut history = History::default();
         for number in 0..count {
-            let pair = &moments[2 * number as usize..][..2];
+            let pair = &times[2 * number as usize..][..2];
             let (begin, end) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
             let content = |value: u64| Some(value).filter(|value| *value > 0);
             let value = number + 1;
-            let action = match numbers.below(5) {
+            let action = match rng.below(5) {
                 0 | 1 => Action::Read,
                 2 => Action::Put(value),
                 3 => Action::Delete,
-                _ => Action::Swap { expected: content(numbers.below(value)), new: value },
+                _ => Action::Swap { expected: content(rng.below(value)), new: value },
             };
             let operation = history.begin(action, begin);
-            if numbers.below(5) == 0 {
+            if rng.below(5) == 0 {
                 continue;
             }
-            let seen = content(numbers.below(count));
-            let seen = match (action, numbers.below(4)) {
+            let seen = content(rng.below(count));
+            let seen = match (action, rng.below(4)) {
                 (Action::Read, _) | (_, 0) => was(seen),
                 (Action::Swap { expected, .. }, 1) => Seen::WasNot(expected),
                 (Action::Swap { expected, .. }, _) => was(expected),
                 _ => Seen::Nothing,
             };
-            history.answered(operation, end, seen);
+            history.completed(operation, end, seen);
         }
         let verdict = history.check().is_ok();
-        assert_eq!(verdict, by_definition(&history), "{history:#?}");
+        assert_eq!(verdict, brute_force_check(&history), "{history:#?}");
         verdicts[usize::from(verdict)] += 1;
     }
     assert!(verdicts.iter().all(|count| *count > 3000), "{verdicts:?}");
 }
 
 #[test]
-fn long_histories_cost_little() {
+fn checks_long_history_efficiently() {
     let mut history = History::default();
     let mut now = 0;
     let mut last = None;
@@ -223,8 +223,8 @@ fn long_histories_cost_little() {
             continue;
         }
         let read = history.begin(Action::Read, now + 2);
-        history.answered(put, now + 3, was(last));
-        history.answered(read, now + 4, was(Some(value)));
+        history.completed(put, now + 3, was(last));
+        history.completed(read, now + 4, was(Some(value)));
         if value % 500 == 0 {
             history.begin(Action::Delete, now + 5);
         }
@@ -235,7 +235,7 @@ fn long_histories_cost_little() {
 }
 
 #[test]
-fn forty_that_change_nothing_at_once_cost_little() {
+fn checks_many_concurrent_no_ops_efficiently() {
     let mut history = History::default();
     let mut late = Vec::new();
     for number in 0..40 {
@@ -248,12 +248,12 @@ fn forty_that_change_nothing_at_once_cost_little() {
     for value in 0..10 {
         let (put, begin) =
             (history.begin(Action::Put(10 + value), 100 + 4 * value), 100 + 4 * value);
-        history.answered(put, begin + 1, was(None));
+        history.completed(put, begin + 1, was(None));
         let delete = history.begin(Action::Delete, begin + 2);
-        history.answered(delete, begin + 3, was(Some(10 + value)));
+        history.completed(delete, begin + 3, was(Some(10 + value)));
     }
     for (number, operation) in (0..).zip(late) {
-        history.answered(operation, 200 + number, was(None));
+        history.completed(operation, 200 + number, was(None));
     }
     history.check().unwrap();
 }
@@ -261,7 +261,7 @@ fn forty_that_change_nothing_at_once_cost_little() {
 /// The history has 25 rounds of a put, a failed swap and two deletes. All 100 operations are
 /// invoked before the first one completes.
 #[test]
-fn a_hundred_answers_that_come_late_and_together_cost_little() {
+fn checks_many_delayed_responses_efficiently() {
     let mut history = History::default();
     let mut late = Vec::new();
     for round in 0..25 {
@@ -281,14 +281,14 @@ fn a_hundred_answers_that_come_late_and_together_cost_little() {
     for at in (0..count - 3).step_by(3) {
         late.swap(at, at + 3);
     }
-    for (moment, (operation, seen)) in (1000..).zip(late) {
-        history.answered(operation, moment, was(seen));
+    for (time, (operation, seen)) in (1000..).zip(late) {
+        history.completed(operation, time, was(seen));
     }
     history.check().unwrap();
 }
 
 #[test]
-fn a_write_that_is_gone_at_the_end_is_lost() {
+fn check_lost_detects_missing_final_write() {
     let lost = |lines: &[(Action, u64, u64, Seen)], last| history(lines).check_lost(last);
     let swap = Action::Swap { expected: Some(1), new: 2 };
     let put_twice = [(Action::Put(1), 1, 2, NOTHING), (Action::Put(2), 3, 4, NOTHING)];
@@ -303,7 +303,7 @@ fn a_write_that_is_gone_at_the_end_is_lost() {
 }
 
 #[test]
-fn what_overlaps_was_not_answered_or_did_nothing_is_not_lost() {
+fn check_lost_ignores_concurrent_indeterminate_and_failed_writes() {
     let lost = |lines: &[(Action, u64, u64, Seen)], last| history(lines).check_lost(last);
     let overlap = [(Action::Put(1), 1, 4, NOTHING), (Action::Put(2), 3, 6, NOTHING)];
     lost(&overlap, Some(1)).unwrap();

@@ -7,23 +7,24 @@ const B: Key = 1;
 
 /// Builds a test history. A counter supplies the start, commit and read timestamps.
 #[derive(Default)]
-struct Tale {
+struct Builder {
     all: Transactions,
     now: u64,
     last: BTreeMap<Key, Writer>,
 }
 
-impl Tale {
+impl Builder {
     fn tick(&mut self) -> u64 {
         self.now += 1;
         self.now
     }
 
     /// Begins a transaction that reads `keys` and sends a commit that overwrites them.
-    fn sent(&mut self, keys: &[Key]) -> Writer {
+    fn send(&mut self, keys: &[Key]) -> Writer {
         let start_ts = self.tick();
         let writer = self.all.begin(start_ts);
-        let changes: Vec<(Key, Writer)> = keys.iter().map(|key| (*key, self.holds(*key))).collect();
+        let changes: Vec<(Key, Writer)> =
+            keys.iter().map(|key| (*key, self.last_writer(*key))).collect();
         for (key, replaced) in &changes {
             self.all.read(start_ts, *key, *replaced);
         }
@@ -31,200 +32,203 @@ impl Tale {
         writer
     }
 
-    fn holds(&self, key: Key) -> Writer {
-        self.last.get(&key).copied().unwrap_or(NOBODY)
+    fn last_writer(&self, key: Key) -> Writer {
+        self.last.get(&key).copied().unwrap_or(NO_WRITER)
     }
 
     /// Makes the writes of `writer` to `keys` take effect.
-    fn happens(&mut self, writer: Writer, keys: &[Key]) {
+    fn apply(&mut self, writer: Writer, keys: &[Key]) {
         self.last.extend(keys.iter().map(|key| (*key, writer)));
     }
 
     /// Runs a transaction that overwrites `keys` and whose commit is acknowledged.
-    fn changes(&mut self, keys: &[Key]) -> Writer {
-        let writer = self.sent(keys);
-        self.happens(writer, keys);
+    fn commit(&mut self, keys: &[Key]) -> Writer {
+        let writer = self.send(keys);
+        self.apply(writer, keys);
         let commit_ts = self.tick();
         self.all.committed(writer, commit_ts);
         writer
     }
 
     /// Reads `keys` at a new timestamp.
-    fn looks(&mut self, keys: &[Key]) {
+    fn read(&mut self, keys: &[Key]) {
         let ts = self.tick();
         for key in keys {
-            self.all.read(ts, *key, self.holds(*key));
+            self.all.read(ts, *key, self.last_writer(*key));
         }
     }
 
-    fn judge(mut self) -> Judgement {
+    fn check(mut self) -> CheckResult {
         let ts = self.tick();
-        self.all.judge(ts, &self.last)
+        self.all.check(ts, &self.last)
     }
 }
 
 #[track_caller]
-fn finds(found: &[Violation], property: &str) {
+fn assert_violated(found: &[Violation], property: &str) {
     assert!(found.iter().any(|violation| violation.property == property), "{found:?}");
 }
 
 #[test]
-fn an_honest_history_passes_whatever_was_not_answered() {
-    let mut tale = Tale::default();
-    tale.looks(&[A, B]);
-    tale.changes(&[A, B]);
-    tale.changes(&[A]);
+fn accepts_valid_history_with_indeterminate_transactions() {
+    let mut builder = Builder::default();
+    builder.read(&[A, B]);
+    builder.commit(&[A, B]);
+    builder.commit(&[A]);
     // None of the next three commits is acknowledged. The first takes effect, the second is rolled
     // back, and the third never takes effect.
-    let happened = tale.sent(&[A, B]);
-    tale.tick();
-    tale.happens(happened, &[A, B]);
-    let aborted = tale.sent(&[A]);
-    tale.all.aborted(aborted);
-    tale.sent(&[B]);
-    tale.looks(&[A, B]);
-    tale.changes(&[B]);
-    tale.looks(&[A]);
-    assert_eq!(tale.judge(), Judgement::default());
+    let happened = builder.send(&[A, B]);
+    builder.tick();
+    builder.apply(happened, &[A, B]);
+    let aborted = builder.send(&[A]);
+    builder.all.aborted(aborted);
+    builder.send(&[B]);
+    builder.read(&[A, B]);
+    builder.commit(&[B]);
+    builder.read(&[A]);
+    assert_eq!(builder.check(), CheckResult::default());
 }
 
 #[test]
-fn a_commit_that_is_gone_is_lost() {
-    let mut tale = Tale::default();
-    tale.changes(&[A, B]);
-    let before = tale.last.clone();
-    tale.changes(&[A]);
-    tale.last = before;
-    let lines: Vec<String> = tale.all.lines().collect();
+fn detects_lost_commit() {
+    let mut builder = Builder::default();
+    builder.commit(&[A, B]);
+    let before = builder.last.clone();
+    builder.commit(&[A]);
+    builder.last = before;
+    let lines: Vec<String> = builder.all.lines().collect();
     assert_eq!(lines[1], "transaction 2 (start_ts 3, Committed(4)): key 0 replacing writer 1");
-    let judgement = tale.judge();
-    assert_eq!(judgement.lost.len(), 1, "{judgement:?}");
+    let result = builder.check();
+    assert_eq!(result.lost.len(), 1, "{result:?}");
 }
 
 #[test]
-fn of_two_that_replaced_the_same_one_is_lost() {
-    let mut tale = Tale::default();
-    tale.changes(&[A]);
-    let (one, other) = (tale.sent(&[A]), tale.sent(&[A]));
+fn detects_lost_update() {
+    let mut builder = Builder::default();
+    builder.commit(&[A]);
+    let (one, other) = (builder.send(&[A]), builder.send(&[A]));
     for writer in [one, other] {
-        tale.happens(writer, &[A]);
-        let commit_ts = tale.tick();
-        tale.all.committed(writer, commit_ts);
+        builder.apply(writer, &[A]);
+        let commit_ts = builder.tick();
+        builder.all.committed(writer, commit_ts);
     }
-    let judgement = tale.judge();
-    assert_eq!(judgement.lost.len(), 1, "{judgement:?}");
-    assert!(judgement.lost[0].details.starts_with("transaction 2 committed"), "{judgement:?}");
+    let result = builder.check();
+    assert_eq!(result.lost.len(), 1, "{result:?}");
+    assert!(result.lost[0].details.starts_with("transaction 2 committed"), "{result:?}");
 }
 
 #[test]
-fn what_was_seen_and_is_gone_was_lost_though_nobody_answered() {
-    let mut tale = Tale::default();
-    tale.changes(&[A]);
-    let before = tale.last.clone();
-    let open = tale.sent(&[A]);
-    tale.tick();
-    tale.happens(open, &[A]);
-    tale.looks(&[A]);
-    tale.last = before;
-    assert_eq!(tale.judge().lost.len(), 1);
+fn detects_loss_of_observed_indeterminate_write() {
+    let mut builder = Builder::default();
+    builder.commit(&[A]);
+    let before = builder.last.clone();
+    let open = builder.send(&[A]);
+    builder.tick();
+    builder.apply(open, &[A]);
+    builder.read(&[A]);
+    builder.last = before;
+    assert_eq!(builder.check().lost.len(), 1);
 }
 
 #[test]
-fn half_a_transaction_is_an_anomaly() {
-    let mut tale = Tale::default();
-    tale.changes(&[A, B]);
-    let half = tale.sent(&[A, B]);
-    tale.tick();
-    tale.happens(half, &[A]);
-    let judgement = tale.judge();
-    assert_eq!(judgement.lost, []);
-    finds(&judgement.anomalies, "transactions are atomic");
+fn detects_partial_commit() {
+    let mut builder = Builder::default();
+    builder.commit(&[A, B]);
+    let half = builder.send(&[A, B]);
+    builder.tick();
+    builder.apply(half, &[A]);
+    let result = builder.check();
+    assert_eq!(result.lost, []);
+    assert_violated(&result.anomalies, "transactions are atomic");
 }
 
 #[test]
-fn a_rolled_back_transaction_that_happens_is_an_anomaly() {
-    let mut tale = Tale::default();
-    let writer = tale.sent(&[A]);
-    tale.all.aborted(writer);
-    tale.happens(writer, &[A]);
-    finds(&tale.judge().anomalies, "rolled-back transactions never take effect");
+fn detects_visible_rolled_back_transaction() {
+    let mut builder = Builder::default();
+    let writer = builder.send(&[A]);
+    builder.all.aborted(writer);
+    builder.apply(writer, &[A]);
+    assert_violated(&builder.check().anomalies, "rolled-back transactions never take effect");
 }
 
 #[test]
-fn a_read_that_misses_a_commit_or_sees_a_later_one_is_an_anomaly() {
+fn detects_stale_and_future_reads() {
     for is_stale in [true, false] {
-        let mut tale = Tale::default();
-        let old = tale.changes(&[A]);
-        let early = tale.tick();
-        let new = tale.changes(&[A]);
-        let late = tale.tick();
+        let mut builder = Builder::default();
+        let old = builder.commit(&[A]);
+        let early = builder.tick();
+        let new = builder.commit(&[A]);
+        let late = builder.tick();
         match is_stale {
-            true => tale.all.read(late, A, old),
-            false => tale.all.read(early, A, new),
+            true => builder.all.read(late, A, old),
+            false => builder.all.read(early, A, new),
         }
-        let judgement = tale.judge();
-        assert_eq!(judgement.lost, []);
-        finds(&judgement.anomalies, "reads see a consistent snapshot");
+        let result = builder.check();
+        assert_eq!(result.lost, []);
+        assert_violated(&result.anomalies, "reads see a consistent snapshot");
     }
 }
 
 #[test]
-fn a_read_that_misses_the_first_commit_is_an_anomaly() {
-    let mut tale = Tale::default();
-    tale.changes(&[A]);
-    let late = tale.tick();
-    tale.all.read(late, A, NOBODY);
-    finds(&tale.judge().anomalies, "reads see a consistent snapshot");
+fn detects_read_that_misses_first_commit() {
+    let mut builder = Builder::default();
+    builder.commit(&[A]);
+    let late = builder.tick();
+    builder.all.read(late, A, NO_WRITER);
+    assert_violated(&builder.check().anomalies, "reads see a consistent snapshot");
 }
 
 #[test]
-fn a_read_that_sees_half_of_a_commit_is_an_anomaly_though_nobody_answered() {
-    let mut tale = Tale::default();
-    let old = tale.changes(&[A, B]);
-    let open = tale.sent(&[A, B]);
-    tale.tick();
-    tale.happens(open, &[A, B]);
-    let ts = tale.tick();
-    tale.all.read(ts, A, open);
-    tale.all.read(ts, B, old);
-    finds(&tale.judge().anomalies, "reads see a consistent snapshot");
+fn detects_read_skew_on_indeterminate_transaction() {
+    let mut builder = Builder::default();
+    let old = builder.commit(&[A, B]);
+    let open = builder.send(&[A, B]);
+    builder.tick();
+    builder.apply(open, &[A, B]);
+    let ts = builder.tick();
+    builder.all.read(ts, A, open);
+    builder.all.read(ts, B, old);
+    assert_violated(&builder.check().anomalies, "reads see a consistent snapshot");
 }
 
 #[test]
-fn transactions_without_an_order_are_an_anomaly() {
-    let mut tale = Tale::default();
-    tale.changes(&[A, B]);
+fn detects_dependency_cycles() {
+    let mut builder = Builder::default();
+    builder.commit(&[A, B]);
     // Each transaction overwrites the other's write on a different key.
-    let (one, other) = (tale.all.begin(10), tale.all.begin(10));
-    tale.all.sent(one, &[(A, 1), (B, other)]);
-    tale.all.sent(other, &[(A, one), (B, 1)]);
-    tale.now = 20;
-    tale.last = BTreeMap::from([(A, other), (B, one)]);
-    finds(&tale.judge().anomalies, "transaction dependencies are acyclic");
+    let (one, other) = (builder.all.begin(10), builder.all.begin(10));
+    builder.all.sent(one, &[(A, 1), (B, other)]);
+    builder.all.sent(other, &[(A, one), (B, 1)]);
+    builder.now = 20;
+    builder.last = BTreeMap::from([(A, other), (B, one)]);
+    assert_violated(&builder.check().anomalies, "transaction dependencies are acyclic");
 
-    let mut tale = Tale::default();
-    let writer = tale.all.begin(1);
-    tale.all.sent(writer, &[(A, writer)]);
-    tale.last = BTreeMap::from([(A, writer)]);
-    finds(&tale.judge().anomalies, "transaction dependencies are acyclic");
+    let mut builder = Builder::default();
+    let writer = builder.all.begin(1);
+    builder.all.sent(writer, &[(A, writer)]);
+    builder.last = BTreeMap::from([(A, writer)]);
+    assert_violated(&builder.check().anomalies, "transaction dependencies are acyclic");
 }
 
 #[test]
-fn a_timestamp_below_an_earlier_commit_is_an_anomaly() {
-    let mut tale = Tale::default();
-    tale.changes(&[A]);
-    let newest = tale.all.newest_commit();
-    tale.all.timestamp(newest, newest);
-    assert_eq!(tale.all.anomalies, []);
-    tale.all.timestamp(newest, newest - 1);
-    finds(&tale.judge().anomalies, "new timestamps are not below acknowledged commits");
+fn detects_timestamp_below_acknowledged_commit() {
+    let mut builder = Builder::default();
+    builder.commit(&[A]);
+    let newest = builder.all.newest_commit();
+    builder.all.timestamp(newest, newest);
+    assert_eq!(builder.all.anomalies, []);
+    builder.all.timestamp(newest, newest - 1);
+    assert_violated(
+        &builder.check().anomalies,
+        "new timestamps are not below acknowledged commits",
+    );
 }
 
 #[test]
-fn a_value_that_nobody_wrote_is_an_anomaly() {
-    let mut tale = Tale::default();
-    tale.changes(&[A]);
-    tale.all.read(9, A, 7);
-    tale.all.read(9, B, 1);
-    assert_eq!(tale.judge().anomalies.len(), 2);
+fn detects_read_of_unwritten_value() {
+    let mut builder = Builder::default();
+    builder.commit(&[A]);
+    builder.all.read(9, A, 7);
+    builder.all.read(9, B, 1);
+    assert_eq!(builder.check().anomalies.len(), 2);
 }

@@ -48,6 +48,6 @@ fn measure_with<G>(groups: usize, new: impl Fn() -> G, tick: impl Fn(&mut G)) ->
     for _ in 0..TICKS {
         all.iter_mut().for_each(&tick);
     }
-    let passed = clock.monotonic().as_secs_f64();
-    IdleResult { nanoseconds: passed * 1e9 / (groups * TICKS) as f64, bytes }
+    let elapsed = clock.monotonic().as_secs_f64();
+    IdleResult { nanoseconds: elapsed * 1e9 / (groups * TICKS) as f64, bytes }
 }

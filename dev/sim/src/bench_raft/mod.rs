@@ -165,11 +165,11 @@ fn run_slice(variant: &mut Variant, clock: &RealClock) -> f64 {
         for _ in 0..(256 / variant.batch).max(1) {
             variant.group.commit(variant.batch);
         }
-        let passed = clock.monotonic().saturating_sub(begin).as_secs_f64();
-        if SLICE_SECONDS <= passed {
+        let elapsed = clock.monotonic().saturating_sub(begin).as_secs_f64();
+        if SLICE_SECONDS <= elapsed {
             let proposals = (variant.group.applied() - applied) as f64;
             variant.messages = (variant.group.messages() - messages) as f64 / proposals;
-            return proposals / passed;
+            return proposals / elapsed;
         }
     }
 }
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_groups_commit_what_is_proposed_and_count_their_messages() {
+    fn all_variants_commit_proposals_and_count_messages() {
         let groups: [Box<dyn Group>; 3] = [
             Box::new(ours::Ours::new()),
             Box::new(theirs::Theirs::new(false)),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_is_the_middle() {
+    fn median_returns_middle_value() {
         assert_eq!(median(vec![3.0, 1.0, 2.0]), 2.0);
     }
 }

@@ -7,9 +7,9 @@ use super::{Group, PROPOSAL_BYTES};
 
 /// The core's random number generator, which is only used for election timeouts.
 #[derive(Debug)]
-pub(super) struct Numbers(runtime::Rng);
+pub(super) struct ElectionRng(runtime::Rng);
 
-impl raft::Rng for Numbers {
+impl raft::Rng for ElectionRng {
     fn range(&mut self, low: u32, high: u32) -> u32 {
         self.0.range(u64::from(low)..u64::from(high)) as u32
     }
@@ -17,8 +17,8 @@ impl raft::Rng for Numbers {
 
 /// Three nodes and the messages in flight between them.
 pub(super) struct Ours {
-    nodes: Vec<Node<MemStorage, Numbers>>,
-    mail: Vec<Message>,
+    nodes: Vec<Node<MemStorage, ElectionRng>>,
+    outbox: Vec<Message>,
     /// The messages being delivered. This buffer is swapped with `outbox` to avoid allocations.
     delivering: Vec<Message>,
     leader: usize,
@@ -32,12 +32,12 @@ impl Ours {
     pub(super) fn new() -> Ours {
         let node = |id| {
             let config = Config { election_ticks: 10, heartbeat_ticks: 2, ..Config::new(id) };
-            let numbers = Numbers(runtime::Rng::new(id));
-            Node::new(config, MemStorage::new([1, 2, 3]), numbers).expect("node should start")
+            let rng = ElectionRng(runtime::Rng::new(id));
+            Node::new(config, MemStorage::new([1, 2, 3]), rng).expect("node should start")
         };
         let mut group = Ours {
             nodes: (1..=3).map(node).collect(),
-            mail: Vec::new(),
+            outbox: Vec::new(),
             delivering: Vec::new(),
             leader: 0,
             data: Bytes::from(vec![7; PROPOSAL_BYTES]),
@@ -63,13 +63,13 @@ impl Ours {
         loop {
             for id in 0..self.nodes.len() {
                 while self.nodes[id].has_ready() {
-                    self.carry_out(id);
+                    self.process_ready(id);
                 }
             }
-            if self.mail.is_empty() {
+            if self.outbox.is_empty() {
                 return;
             }
-            std::mem::swap(&mut self.mail, &mut self.delivering);
+            std::mem::swap(&mut self.outbox, &mut self.delivering);
             for message in self.delivering.drain(..) {
                 self.messages += 1;
                 let to = (message.to - 1) as usize;
@@ -78,7 +78,7 @@ impl Ours {
         }
     }
 
-    fn carry_out(&mut self, id: usize) {
+    fn process_ready(&mut self, id: usize) {
         let node = &mut self.nodes[id];
         let mut ready = node.ready();
         let storage = node.storage_mut();
@@ -86,9 +86,9 @@ impl Ours {
         if let Some(hard_state) = ready.hard_state {
             storage.set_hard_state(hard_state);
         }
-        self.mail.append(&mut ready.messages);
+        self.outbox.append(&mut ready.messages);
         node.persisted(ready.number);
-        self.mail.append(&mut ready.messages_after_persist);
+        self.outbox.append(&mut ready.messages_after_persist);
         if let Some(last) = ready.committed.last() {
             if id == self.leader {
                 let proposals = ready.committed.iter().filter(|entry| !entry.data.is_empty());
@@ -98,7 +98,9 @@ impl Ours {
             node.applied(applied);
             // Compact the log periodically, as a store would.
             if applied - node.storage().first_index() > 4096 {
-                node.storage_mut().compact(applied - 1024).expect("applied entries should be in the log");
+                node.storage_mut()
+                    .compact(applied - 1024)
+                    .expect("applied entries should be in the log");
             }
         }
     }
@@ -107,7 +109,9 @@ impl Ours {
 impl Group for Ours {
     fn commit(&mut self, count: usize) {
         for _ in 0..count {
-            self.nodes[self.leader].propose(self.data.clone()).expect("leader should accept proposals");
+            self.nodes[self.leader]
+                .propose(self.data.clone())
+                .expect("leader should accept proposals");
         }
         self.settle();
     }

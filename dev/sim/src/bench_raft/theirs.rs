@@ -8,7 +8,7 @@ use super::{Group, PROPOSAL_BYTES};
 /// Three nodes and the messages in flight between them.
 pub(super) struct Theirs {
     nodes: Vec<RawNode<MemStorage>>,
-    mail: Vec<Message>,
+    outbox: Vec<Message>,
     delivering: Vec<Message>,
     leader: usize,
     data: Vec<u8>,
@@ -38,7 +38,7 @@ impl Theirs {
         };
         let mut group = Theirs {
             nodes: (1..=3).map(node).collect(),
-            mail: Vec::new(),
+            outbox: Vec::new(),
             delivering: Vec::new(),
             leader: 0,
             data: vec![7; PROPOSAL_BYTES],
@@ -65,13 +65,13 @@ impl Theirs {
         loop {
             for id in 0..self.nodes.len() {
                 while self.nodes[id].has_ready() {
-                    self.carry_out(id);
+                    self.process_ready(id);
                 }
             }
-            if self.mail.is_empty() {
+            if self.outbox.is_empty() {
                 return;
             }
-            std::mem::swap(&mut self.mail, &mut self.delivering);
+            std::mem::swap(&mut self.outbox, &mut self.delivering);
             for message in self.delivering.drain(..) {
                 self.messages += 1;
                 let to = (message.to - 1) as usize;
@@ -80,10 +80,10 @@ impl Theirs {
         }
     }
 
-    fn carry_out(&mut self, id: usize) {
+    fn process_ready(&mut self, id: usize) {
         let node = &mut self.nodes[id];
         let mut ready = node.ready();
-        self.mail.extend(ready.take_messages());
+        self.outbox.extend(ready.take_messages());
         let mut committed = ready.take_committed_entries();
         {
             let mut storage = node.store().wl();
@@ -92,12 +92,12 @@ impl Theirs {
                 storage.set_hardstate(hard_state.clone());
             }
         }
-        self.mail.extend(ready.take_persisted_messages());
+        self.outbox.extend(ready.take_persisted_messages());
         let mut light = node.advance(ready);
         if let Some(commit) = light.commit_index() {
             node.store().wl().mut_hard_state().set_commit(commit);
         }
-        self.mail.extend(light.take_messages());
+        self.outbox.extend(light.take_messages());
         committed.extend(light.take_committed_entries());
         if id == self.leader {
             let proposals = committed.iter().filter(|entry| !entry.data.is_empty());
@@ -118,7 +118,9 @@ impl Group for Theirs {
     fn commit(&mut self, count: usize) {
         for _ in 0..count {
             let data = self.data.clone();
-            self.nodes[self.leader].propose(Vec::new(), data).expect("leader should accept proposals");
+            self.nodes[self.leader]
+                .propose(Vec::new(), data)
+                .expect("leader should accept proposals");
         }
         self.settle();
     }

@@ -27,7 +27,8 @@ impl Acknowledged {
         if first == index {
             return Ok(());
         }
-        let details = format!("proposal {id} was acknowledged at both index {first} and index {index}");
+        let details =
+            format!("proposal {id} was acknowledged at both index {first} and index {index}");
         Err(Violation::new("responses are consistent", details))
     }
 
@@ -57,16 +58,19 @@ impl Acknowledged {
     /// contains a proposal that was reported lost.
     pub fn check(&self, last: u64, id_at: impl Fn(u64) -> Option<u64>) -> Verdict {
         for (id, index) in &self.kept {
-            let there = id_at(*index);
-            if last < *index || there != Some(*id) {
-                let details =
-                    format!("proposal {id} was acknowledged at index {index}, but the log has {there:?} there");
+            let actual = id_at(*index);
+            if last < *index || actual != Some(*id) {
+                let details = format!(
+                    "proposal {id} was acknowledged at index {index}, but the log has {actual:?} \
+                     there"
+                );
                 return Err(Violation::new("acknowledged proposals are durable", details));
             }
         }
         for index in 1..=last {
             if let Some(id) = id_at(index).filter(|id| self.lost.contains_key(id)) {
-                let details = format!("proposal {id} was reported lost, but is committed at index {index}");
+                let details =
+                    format!("proposal {id} was reported lost, but is committed at index {index}");
                 return Err(Violation::new("lost proposals never commit", details));
             }
         }
@@ -83,35 +87,35 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_acknowledged_proposal_is_found() {
-        let mut told = Acknowledged::default();
-        told.kept(11, 1).unwrap();
-        told.kept(13, 3).unwrap();
+    fn detects_missing_acknowledged_proposal() {
+        let mut checker = Acknowledged::default();
+        checker.kept(11, 1).unwrap();
+        checker.kept(13, 3).unwrap();
         let (last, at) = log(&[11, 12, 13]);
-        told.check(last, at).unwrap();
+        checker.check(last, at).unwrap();
         let (last, at) = log(&[11, 12]);
-        assert!(told.check(last, at).is_err());
+        assert!(checker.check(last, at).is_err());
         let (last, at) = log(&[11, 13, 12]);
-        assert!(told.check(last, at).is_err());
+        assert!(checker.check(last, at).is_err());
     }
 
     #[test]
-    fn a_proposal_that_comes_back_from_the_dead_is_found() {
-        let mut told = Acknowledged::default();
-        told.lost(12, 2).unwrap();
+    fn detects_commit_of_lost_proposal() {
+        let mut checker = Acknowledged::default();
+        checker.lost(12, 2).unwrap();
         let (last, at) = log(&[11, 13]);
-        told.check(last, at).unwrap();
+        checker.check(last, at).unwrap();
         let (last, at) = log(&[11, 13, 12]);
-        assert!(told.check(last, at).is_err());
+        assert!(checker.check(last, at).is_err());
     }
 
     #[test]
-    fn contradicting_answers_are_found() {
-        let mut told = Acknowledged::default();
-        told.kept(1, 1).unwrap();
-        told.lost(2, 2).unwrap();
-        assert!(told.kept(1, 2).is_err());
-        assert!(told.lost(1, 1).is_err());
-        assert!(told.kept(2, 2).is_err());
+    fn detects_contradictory_responses() {
+        let mut checker = Acknowledged::default();
+        checker.kept(1, 1).unwrap();
+        checker.lost(2, 2).unwrap();
+        assert!(checker.kept(1, 2).is_err());
+        assert!(checker.lost(1, 1).is_err());
+        assert!(checker.kept(2, 2).is_err());
     }
 }

@@ -46,8 +46,10 @@ impl Applied {
         if first == fingerprint {
             return Ok(());
         }
-        let details =
-            format!("state diverged at index {index}: peer {peer} has {fingerprint:016x}, other peers have {first:016x}");
+        let details = format!(
+            "state diverged at index {index}: peer {peer} has {fingerprint:016x}, other peers \
+             have {first:016x}"
+        );
         Err(Violation::new("state machine safety", details))
     }
 }
@@ -57,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_different_state_is_found() {
+    fn detects_diverging_state() {
         let mut applied = Applied::default();
         applied.starts(1, 0, 7).unwrap();
         applied.starts(2, 0, 7).unwrap();
@@ -67,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skipped_and_a_repeated_index_are_found() {
+    fn detects_skipped_and_repeated_index() {
         let mut applied = Applied::default();
         applied.starts(1, 4, 7).unwrap();
         applied.applies(1, 5, 8).unwrap();

@@ -38,7 +38,7 @@ impl Committed {
 
     /// Returns the committed entry at `index`.
     pub fn at(&self, index: u64) -> Option<&Entry> {
-        self.entries.get(self.place(index)?)
+        self.entries.get(self.offset(index)?)
     }
 
     /// Returns the index of the last committed entry.
@@ -46,14 +46,14 @@ impl Committed {
         self.before + self.entries.len() as u64
     }
 
-    fn place(&self, index: u64) -> Option<usize> {
+    fn offset(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.before + 1)?).ok()
     }
 
     /// Forgets all entries from `index` on. This models the permanent loss of every replica that
     /// had them.
     pub fn forget_from(&mut self, index: u64) {
-        self.entries.truncate(self.place(index).unwrap_or_default());
+        self.entries.truncate(self.offset(index).unwrap_or_default());
     }
 
     /// Records that `peer`, while in term `known_in`, committed the entry with the given index,
@@ -75,8 +75,9 @@ impl Committed {
             return Ok(());
         }
         let last = self.last();
-        let Some(entry) = self.place(index).and_then(|place| self.entries.get_mut(place)) else {
-            let details = format!("peer {peer} committed index {index}, but the last known commit is {last}");
+        let Some(entry) = self.offset(index).and_then(|offset| self.entries.get_mut(offset)) else {
+            let details =
+                format!("peer {peer} committed index {index}, but the last known commit is {last}");
             return Err(Violation::new("entries are committed in order", details));
         };
         entry.known_in = entry.known_in.min(known_in);
@@ -84,7 +85,8 @@ impl Committed {
             return Ok(());
         }
         let details = format!(
-            "conflicting commits at index {index}: peer {} has term {} ({:016x}), peer {peer} has term {term} ({fingerprint:016x})",
+            "conflicting commits at index {index}: peer {} has term {} ({:016x}), peer {peer} has \
+             term {term} ({fingerprint:016x})",
             entry.first, entry.term, entry.fingerprint
         );
         Err(Violation::new("committed entries match", details))
@@ -110,7 +112,8 @@ impl Committed {
             let has = term_at(index);
             if has != Some(entry.term) {
                 let details = format!(
-                    "peer {peer}, the leader in term {term}, has term {has:?} at index {index}, but an entry of term {} was committed there by term {}",
+                    "peer {peer}, the leader in term {term}, has term {has:?} at index {index}, \
+                     but an entry of term {} was committed there by term {}",
                     entry.term, entry.known_in
                 );
                 return Err(Violation::new("leader completeness", details));
@@ -133,14 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn another_term_or_content_at_a_committed_index_is_found() {
+    fn detects_conflicting_commit() {
         three().commit(2, 4, 2, 2, 200).unwrap();
         assert!(three().commit(2, 4, 2, 3, 200).is_err());
         assert!(three().commit(2, 4, 2, 2, 201).is_err());
     }
 
     #[test]
-    fn a_log_may_begin_late() {
+    fn log_can_start_after_index_zero() {
         let mut committed = Committed::after(5);
         committed.commit(1, 6, 6, 6, 100).unwrap();
         assert_eq!(
@@ -152,13 +155,13 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_found() {
+    fn detects_gap_in_commits() {
         assert!(three().commit(2, 4, 5, 4, 500).is_err());
         assert!(three().commit(2, 4, 0, 4, 500).is_err());
     }
 
     #[test]
-    fn a_later_leader_without_a_committed_entry_is_found() {
+    fn detects_leader_missing_committed_entry() {
         let committed = three();
         let log = |terms: &'static [u64]| {
             move |index: u64| terms.get(usize::try_from(index).unwrap() - 1).copied()

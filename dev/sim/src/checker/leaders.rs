@@ -20,7 +20,10 @@ impl Leaders {
         if first == peer {
             return Ok(());
         }
-        Err(Violation::new("election safety", format!("peers {first} and {peer} were both leader in term {term}")))
+        Err(Violation::new(
+            "election safety",
+            format!("peers {first} and {peer} were both leader in term {term}"),
+        ))
     }
 
     /// Returns the number of terms that had a leader.
@@ -34,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_leader_of_a_term_is_found() {
+    fn detects_two_leaders_in_one_term() {
         let mut leaders = Leaders::default();
         leaders.leads(1, 5).unwrap();
         leaders.leads(1, 5).unwrap();

@@ -8,7 +8,7 @@ use super::{Verdict, Violation};
 
 /// A peer's term, vote and log indexes at one point in time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Numbers {
+pub struct PeerIndexes {
     /// The current term.
     pub term: u64,
     /// The peer voted for in this term, or 0 for none.
@@ -26,9 +26,9 @@ pub struct Numbers {
 /// Tracks one peer's term and indexes across restarts.
 #[derive(Clone, Debug, Default)]
 pub struct Order {
-    now: Numbers,
+    now: PeerIndexes,
     /// The state last reported as durable, which a restart must recover.
-    durable: Numbers,
+    durable: PeerIndexes,
 }
 
 impl Order {
@@ -36,28 +36,28 @@ impl Order {
     ///
     /// # Errors
     /// Returns a violation if the indexes are out of order, or if a monotonic value has decreased.
-    pub fn is_at(&mut self, peer: u64, numbers: Numbers) -> Verdict {
-        self.ordered(peer, numbers)?;
+    pub fn observe(&mut self, peer: u64, indexes: PeerIndexes) -> Verdict {
+        self.ordered(peer, indexes)?;
         let before = self.now;
-        let fallen = numbers.term < before.term
-            || numbers.applied < before.applied
-            || numbers.committed < before.committed
-            || numbers.truncated < before.truncated;
-        self.now = numbers;
-        if fallen {
-            let details = format!("peer {peer} regressed from {before:?} to {numbers:?}");
+        let regressed = indexes.term < before.term
+            || indexes.applied < before.applied
+            || indexes.committed < before.committed
+            || indexes.truncated < before.truncated;
+        self.now = indexes;
+        if regressed {
+            let details = format!("peer {peer} regressed from {before:?} to {indexes:?}");
             return Err(Violation::new("term and indexes are monotonic", details));
         }
         Ok(())
     }
 
     /// Records the state that was reported as durable to the peer's core.
-    pub fn is_durable(&mut self, durable: Numbers) {
+    pub fn set_durable(&mut self, durable: PeerIndexes) {
         self.durable = durable;
     }
 
     /// Returns the state that a restart must recover.
-    pub fn durable(&self) -> Numbers {
+    pub fn durable(&self) -> PeerIndexes {
         self.durable
     }
 
@@ -65,27 +65,28 @@ impl Order {
     ///
     /// # Errors
     /// Returns a violation if the indexes are out of order, or if durable state was lost.
-    pub fn starts(&mut self, peer: u64, numbers: Numbers) -> Verdict {
-        self.ordered(peer, numbers)?;
+    pub fn starts(&mut self, peer: u64, indexes: PeerIndexes) -> Verdict {
+        self.ordered(peer, indexes)?;
         let durable = self.durable;
-        let lost = numbers.term < durable.term
-            || (numbers.term == durable.term && durable.vote != 0 && numbers.vote != durable.vote)
-            || numbers.committed < durable.committed
-            || numbers.truncated < durable.truncated;
-        self.now = numbers;
+        let lost = indexes.term < durable.term
+            || (indexes.term == durable.term && durable.vote != 0 && indexes.vote != durable.vote)
+            || indexes.committed < durable.committed
+            || indexes.truncated < durable.truncated;
+        self.now = indexes;
         if lost {
-            let details = format!("peer {peer} persisted {durable:?} but restarted with {numbers:?}");
+            let details =
+                format!("peer {peer} persisted {durable:?} but restarted with {indexes:?}");
             return Err(Violation::new("restart recovers durable state", details));
         }
         Ok(())
     }
 
-    fn ordered(&self, peer: u64, numbers: Numbers) -> Verdict {
-        let Numbers { truncated, applied, committed, last, .. } = numbers;
+    fn ordered(&self, peer: u64, indexes: PeerIndexes) -> Verdict {
+        let PeerIndexes { truncated, applied, committed, last, .. } = indexes;
         if truncated <= applied && applied <= committed && committed <= last {
             return Ok(());
         }
-        let details = format!("peer {peer}: {numbers:?}");
+        let details = format!("peer {peer}: {indexes:?}");
         Err(Violation::new("truncated <= applied <= committed <= last", details))
     }
 }
@@ -94,51 +95,51 @@ impl Order {
 mod tests {
     use super::*;
 
-    const GOOD: Numbers =
-        Numbers { term: 3, vote: 1, truncated: 1, applied: 2, committed: 3, last: 4 };
+    const GOOD: PeerIndexes =
+        PeerIndexes { term: 3, vote: 1, truncated: 1, applied: 2, committed: 3, last: 4 };
 
     #[test]
-    fn wrong_order_is_found() {
-        Order::default().is_at(1, GOOD).unwrap();
+    fn detects_indexes_out_of_order() {
+        Order::default().observe(1, GOOD).unwrap();
         for bad in [
-            Numbers { truncated: 3, ..GOOD },
-            Numbers { applied: 4, ..GOOD },
-            Numbers { committed: 5, ..GOOD },
+            PeerIndexes { truncated: 3, ..GOOD },
+            PeerIndexes { applied: 4, ..GOOD },
+            PeerIndexes { committed: 5, ..GOOD },
         ] {
-            assert!(Order::default().is_at(1, bad).is_err());
+            assert!(Order::default().observe(1, bad).is_err());
             assert!(Order::default().starts(1, bad).is_err());
         }
     }
 
     #[test]
-    fn falling_numbers_are_found() {
+    fn detects_regressing_term_and_indexes() {
         for bad in [
-            Numbers { term: 2, ..GOOD },
-            Numbers { applied: 1, ..GOOD },
-            Numbers { committed: 2, ..GOOD },
-            Numbers { truncated: 0, ..GOOD },
+            PeerIndexes { term: 2, ..GOOD },
+            PeerIndexes { applied: 1, ..GOOD },
+            PeerIndexes { committed: 2, ..GOOD },
+            PeerIndexes { truncated: 0, ..GOOD },
         ] {
             let mut order = Order::default();
-            order.is_at(1, GOOD).unwrap();
-            assert!(order.is_at(1, bad).is_err(), "{bad:?}");
+            order.observe(1, GOOD).unwrap();
+            assert!(order.observe(1, bad).is_err(), "{bad:?}");
         }
         // A follower may truncate its log, and a restart may resume from an older applied index.
         let mut order = Order::default();
-        order.is_at(1, GOOD).unwrap();
-        order.is_at(1, Numbers { last: 3, ..GOOD }).unwrap();
-        order.starts(1, Numbers { applied: 1, ..GOOD }).unwrap();
+        order.observe(1, GOOD).unwrap();
+        order.observe(1, PeerIndexes { last: 3, ..GOOD }).unwrap();
+        order.starts(1, PeerIndexes { applied: 1, ..GOOD }).unwrap();
     }
 
     #[test]
-    fn a_start_that_lost_something_durable_is_found() {
+    fn detects_durable_state_lost_on_restart() {
         for bad in [
-            Numbers { term: 2, ..GOOD },
-            Numbers { vote: 0, ..GOOD },
-            Numbers { vote: 2, ..GOOD },
-            Numbers { committed: 2, ..GOOD },
+            PeerIndexes { term: 2, ..GOOD },
+            PeerIndexes { vote: 0, ..GOOD },
+            PeerIndexes { vote: 2, ..GOOD },
+            PeerIndexes { committed: 2, ..GOOD },
         ] {
             let mut order = Order::default();
-            order.is_durable(GOOD);
+            order.set_durable(GOOD);
             assert!(order.starts(1, bad).is_err(), "{bad:?}");
         }
     }

@@ -15,7 +15,7 @@ use super::{Verdict, Violation};
 pub struct Registers {
     /// The highest log position observed in any response, per register. Registers start out empty,
     /// at position 0.
-    shown: BTreeMap<u64, u64>,
+    observed: BTreeMap<u64, u64>,
     /// Pending writes by value. Each has its register and the position that had been observed when
     /// it began.
     writes: BTreeMap<u64, (u64, u64)>,
@@ -23,19 +23,19 @@ pub struct Registers {
     /// began.
     reads: BTreeMap<u64, (u64, u64)>,
     /// The register and log position of each committed value.
-    places: BTreeMap<u64, (u64, u64)>,
-    answers: u64,
+    positions: BTreeMap<u64, (u64, u64)>,
+    responses: u64,
 }
 
 impl Registers {
     /// Records the start of a write. `value` must be unique and non-zero.
     pub fn write_begins(&mut self, register: u64, value: u64) {
-        self.writes.insert(value, (register, self.shown(register)));
+        self.writes.insert(value, (register, self.observed(register)));
     }
 
     /// Records the start of read `id`.
     pub fn read_begins(&mut self, register: u64, id: u64) {
-        self.reads.insert(id, (register, self.shown(register)));
+        self.reads.insert(id, (register, self.observed(register)));
     }
 
     /// Records that the write of `value` definitely failed.
@@ -53,23 +53,28 @@ impl Registers {
     /// # Errors
     /// Returns a violation if no such write is pending, or if that position or a later one was
     /// observed before the write began.
-    pub fn committed(&mut self, value: u64, place: u64) -> Verdict {
-        let Some((register, shown)) = self.writes.remove(&value) else {
-            let details = format!("value {value} at position {place} was never written or was reported lost");
+    pub fn committed(&mut self, value: u64, position: u64) -> Verdict {
+        let Some((register, observed)) = self.writes.remove(&value) else {
+            let details = format!(
+                "value {value} at position {position} was never written or was reported lost"
+            );
             return Err(Violation::new("committed writes were requested", details));
         };
-        self.places.insert(value, (register, place));
-        if shown < place {
+        self.positions.insert(value, (register, position));
+        if observed < position {
             return Ok(());
         }
-        let details = format!("value {value} was committed at position {place}, but position {shown} was observed before the write began");
+        let details = format!(
+            "value {value} was committed at position {position}, but position {observed} was \
+             observed before the write began"
+        );
         Err(Violation::new("writes are linearizable", details))
     }
 
     /// Records that the write of `value` was acknowledged.
     pub fn written(&mut self, value: u64) {
-        if let Some(&(register, place)) = self.places.get(&value) {
-            self.shows(register, place);
+        if let Some(&(register, position)) = self.positions.get(&value) {
+            self.observe(register, position);
         }
     }
 
@@ -79,35 +84,36 @@ impl Registers {
     /// Returns a violation if the value was never committed to this register, or if a newer value
     /// was observed before the read began.
     pub fn read(&mut self, id: u64, value: u64) -> Verdict {
-        let Some((register, shown)) = self.reads.remove(&id) else { return Ok(()) };
-        let found = if value == 0 { Some(&(register, 0)) } else { self.places.get(&value) };
-        let Some(&(_, place)) = found.filter(|(written, _)| *written == register) else {
+        let Some((register, observed)) = self.reads.remove(&id) else { return Ok(()) };
+        let found = if value == 0 { Some(&(register, 0)) } else { self.positions.get(&value) };
+        let Some(&(_, position)) = found.filter(|(written, _)| *written == register) else {
             let details = format!("value {value} of register {register} was never committed");
             return Err(Violation::new("reads return written values", details));
         };
-        if place < shown {
+        if position < observed {
             let details = format!(
-                "stale read of register {register}: got value {value} from position {place}, but position {shown} was already observed"
+                "stale read of register {register}: got value {value} from position {position}, \
+                 but position {observed} was already observed"
             );
             return Err(Violation::new("reads are linearizable", details));
         }
-        self.shows(register, place);
+        self.observe(register, position);
         Ok(())
     }
 
     /// Returns the number of completed operations.
-    pub fn answers(&self) -> u64 {
-        self.answers
+    pub fn responses(&self) -> u64 {
+        self.responses
     }
 
-    fn shown(&self, register: u64) -> u64 {
-        self.shown.get(&register).copied().unwrap_or(0)
+    fn observed(&self, register: u64) -> u64 {
+        self.observed.get(&register).copied().unwrap_or(0)
     }
 
-    fn shows(&mut self, register: u64, place: u64) {
-        let shown = self.shown.entry(register).or_default();
-        *shown = place.max(*shown);
-        self.answers += 1;
+    fn observe(&mut self, register: u64, position: u64) {
+        let observed = self.observed.entry(register).or_default();
+        *observed = position.max(*observed);
+        self.responses += 1;
     }
 }
 
@@ -133,18 +139,18 @@ mod tests {
     }
 
     #[test]
-    fn an_open_write_may_be_seen_late_but_does_not_come_and_go() {
+    fn unacknowledged_write_stays_visible_once_read() {
         let mut registers = written();
         reads(&mut registers, 1).unwrap();
         registers.read_begins(7, 5);
         reads(&mut registers, 2).unwrap();
         assert!(reads(&mut registers, 1).is_err());
         registers.read(5, 1).unwrap();
-        assert_eq!(registers.answers(), 4);
+        assert_eq!(registers.responses(), 4);
     }
 
     #[test]
-    fn stale_and_invented_values_are_found() {
+    fn detects_stale_and_unwritten_values() {
         assert!(reads(&mut written(), 0).is_err());
         assert!(reads(&mut written(), 3).is_err());
         let mut registers = written();
@@ -153,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_that_were_lost_or_come_too_late_are_found() {
+    fn detects_commit_of_failed_or_reordered_write() {
         let mut registers = written();
         registers.write_begins(7, 3);
         registers.write_begins(7, 4);

@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_vote_in_a_term_is_found() {
+    fn detects_double_vote() {
         let mut votes = Votes::default();
         votes.given(1, 3, 2).unwrap();
         votes.given(1, 3, 2).unwrap();

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use scheduler::{Answer, Store, StoreFilter, StoreState};
+use scheduler::{Response, Store, StoreFilter, StoreState};
 use types::{Peer, PeerId, PeerRole, RegionId, StoreId};
 
 use super::{
@@ -25,14 +25,14 @@ impl Cluster {
             4..=9 => self.ask_split(),
             10..=12 => self.kill_one(),
             13 => self.cut_off(),
-            14..=15 => self.send_away(),
-            16 => self.call_back(),
+            14..=15 => self.decommission(),
+            16 => self.cancel_decommission(),
             17..=18 => self.change_replicas(),
-            19..=20 | 28..=29 => self.meddle(),
+            19..=20 | 28..=29 => self.external_conf_change(),
             30..=31 => self.crash_with_new_ids(),
             21..=23 => self.crash_scheduler(),
             24..=25 => self.burn_ids(),
-            26 => self.forget(),
+            26 => self.forget_tombstones(),
             27 | 32 => self.squeeze(),
             other => unreachable!("random choice {other} is out of range"),
         }
@@ -40,12 +40,12 @@ impl Cluster {
 
     /// Ends the chaos phase. Heals partitions and adds stores until there are enough. Permanently
     /// failed machines stay down.
-    pub(crate) fn calm_down(&mut self) {
+    pub(crate) fn end_chaos(&mut self) {
         for machine in self.machines.values_mut() {
             machine.cut_off_until = self.now;
         }
         while self.in_service().len() < self.max_replicas.max(3) {
-            self.join_surely();
+            self.add_store();
         }
         count_all("regions", self.groups.len() as u64);
     }
@@ -75,12 +75,12 @@ impl Cluster {
 
     fn join(&mut self) {
         if self.in_service().len() < MACHINES_MAX {
-            self.join_surely();
+            self.add_store();
         }
     }
 
-    fn join_surely(&mut self) {
-        let Answer { value, after } = self.ask(|core, _| core.alloc_id(1)).unwrap();
+    fn add_store(&mut self) {
+        let Response { value, after } = self.call(|core, _| core.alloc_id(1)).unwrap();
         let id = StoreId(value.first);
         // A store cannot start until its id is durable.
         if !self.is_durable(after) {
@@ -88,7 +88,7 @@ impl Cluster {
         }
         self.use_id(id.0, format!("store {id}"));
         let store = Store { id, address: id.to_string(), ..Store::default() };
-        let _ = self.ask(|core, _| core.put_store(store)).unwrap();
+        let _ = self.call(|core, _| core.put_store(store)).unwrap();
         self.make_durable();
         count("stores joined");
         self.start_machine(id);
@@ -100,16 +100,17 @@ impl Cluster {
         if REGIONS_MAX <= self.groups.len() {
             return;
         }
-        if let Ok(Answer { value, after }) = self.ask(|core, _| core.ask_split(&region)) {
-            self.hold(after, Event::Split(Box::new(region), value));
+        if let Ok(Response { value, after }) = self.call(|core, _| core.ask_split(&region)) {
+            self.defer(after, Event::Split(Box::new(region), value));
         }
     }
 
     /// Returns true if every region would keep its quorum without `stores`.
-    fn can_do_without(&self, stores: &[StoreId]) -> bool {
+    fn can_tolerate_loss_of(&self, stores: &[StoreId]) -> bool {
         self.groups.values().all(|group| {
-            group
-                .has_majority(|peer| self.is_there(group, peer) && !stores.contains(&peer.store_id))
+            group.has_majority(|peer| {
+                self.is_available(group, peer) && !stores.contains(&peer.store_id)
+            })
         })
     }
 
@@ -121,7 +122,7 @@ impl Cluster {
     }
 
     fn kill(&mut self, id: StoreId) {
-        if !self.machines[&id].is_alive() || !self.can_do_without(&[id]) {
+        if !self.machines[&id].is_alive() || !self.can_tolerate_loss_of(&[id]) {
             return;
         }
         self.stop(id);
@@ -130,10 +131,10 @@ impl Cluster {
             1 => self.seconds(DOWN.as_secs() / 2..2 * DOWN.as_secs()),
             _ => return,
         };
-        self.returns(back, id);
+        self.schedule_restart(back, id);
     }
 
-    fn returns(&mut self, after: Duration, id: StoreId) {
+    fn schedule_restart(&mut self, after: Duration, id: StoreId) {
         self.returning += 1;
         self.after(after, Event::Return(id));
     }
@@ -160,24 +161,24 @@ impl Cluster {
         }
     }
 
-    fn send_away(&mut self) {
+    fn decommission(&mut self) {
         let in_service = self.in_service();
         if in_service.len() <= self.max_replicas.max(3) {
             return;
         }
         if let Some(id) = self.pick(&in_service) {
             count("stores sent away");
-            let _ = self.ask(|core, _| core.remove_store(id)).unwrap();
+            let _ = self.call(|core, _| core.remove_store(id)).unwrap();
         }
     }
 
-    fn call_back(&mut self) {
+    fn cancel_decommission(&mut self) {
         let all = self.scheduler().all_stores(StoreFilter::All).unwrap().value;
         let leaving = all.iter().filter(|info| info.store.state == StoreState::Offline);
         let leaving: Vec<StoreId> = leaving.map(|info| info.store.id).collect();
         if let Some(id) = self.pick(&leaving) {
             count("stores called back");
-            let _ = self.ask(|core, _| core.restore_store(id)).unwrap();
+            let _ = self.call(|core, _| core.restore_store(id)).unwrap();
         }
     }
 
@@ -191,7 +192,7 @@ impl Cluster {
     }
 
     /// Adds a learner to a region without involving the scheduler.
-    fn meddle(&mut self) {
+    fn external_conf_change(&mut self) {
         let id = self.pick_region();
         let (in_service, now) = (self.in_service(), self.now);
         let Some(store_id) = self.pick(&in_service) else { return };
@@ -199,7 +200,7 @@ impl Cluster {
         if group.is_joint() || group.info.region.peer_on(store_id).is_some() {
             return;
         }
-        let Answer { value, .. } = self.ask(|core, _| core.alloc_id(1)).unwrap();
+        let Response { value, .. } = self.call(|core, _| core.alloc_id(1)).unwrap();
         self.make_durable();
         self.use_id(value.first, format!("a peer of region {id} on store {store_id}"));
         let peer = Peer { id: PeerId(value.first), store_id, role: PeerRole::Learner };
@@ -207,7 +208,7 @@ impl Cluster {
         group.info.region.peers.push(peer);
         group.info.region.epoch.conf_ver += 1;
         group.settle(now);
-        self.meddled.insert(peer.id);
+        self.external_peers.insert(peer.id);
         count("regions changed by others");
         let seconds = self.seconds(2..40);
         self.after(seconds, Event::CatchUp(id, peer.id));
@@ -216,18 +217,18 @@ impl Cluster {
 
     fn burn_ids(&mut self) {
         let count = self.rng.range(100..900) as u32;
-        let _ = self.ask(|core, _| core.alloc_id(count)).unwrap();
+        let _ = self.call(|core, _| core.alloc_id(count)).unwrap();
     }
 
     /// Exhausts the id window, stalls the disk and crashes the scheduler, so that the ids it
     /// allocates for the new store's peers are not yet durable.
     fn crash_with_new_ids(&mut self) {
         self.join();
-        let id = self.ask(|core, _| core.alloc_id(1)).unwrap().value.last;
+        let id = self.call(|core, _| core.alloc_id(1)).unwrap().value.last;
         self.make_durable();
         let end = self.id_window_end();
         if id + 1 < end {
-            let _ = self.ask(|core, _| core.alloc_id((end - 1 - id) as u32)).unwrap();
+            let _ = self.call(|core, _| core.alloc_id((end - 1 - id) as u32)).unwrap();
         }
         let until = self.now + 20 * SECOND;
         self.world.disk_mut(0).stall(until.as_micros() as u64);
@@ -235,11 +236,14 @@ impl Cluster {
         self.after(pause, Event::Crash);
     }
 
-    fn forget(&mut self) {
-        let gone = self.ask(|core, _| core.forget_tombstones()).unwrap().value;
+    fn forget_tombstones(&mut self) {
+        let gone = self.call(|core, _| core.purge_tombstones()).unwrap().value;
         for id in gone {
             let store = Store { id, address: "again".into(), ..Store::default() };
-            assert!(self.ask(|core, _| core.put_store(store)).is_err(), "tombstone store {id} was able to register again");
+            assert!(
+                self.call(|core, _| core.put_store(store)).is_err(),
+                "tombstone store {id} was able to register again"
+            );
         }
     }
 
@@ -250,7 +254,7 @@ impl Cluster {
         let full = |group: &Group| group.voters() == 5;
         let Some(group) = self.groups.values().find(|group| full(group)) else {
             let missing = 7_usize.saturating_sub(self.in_service().len());
-            (0..missing).for_each(|_| self.join_surely());
+            (0..missing).for_each(|_| self.add_store());
             self.set_max_replicas(5);
             self.make_durable();
             // Retry later, when a region may have five voters.
@@ -263,18 +267,18 @@ impl Cluster {
             stores.into_iter().filter(|store| Some(*store) != leader).collect();
         let &[a, b, c, ..] = &followers[..] else { return };
         let are_alive = self.machines[&a].is_alive() && self.machines[&b].is_alive();
-        if are_alive && self.can_do_without(&[a, b]) {
+        if are_alive && self.can_tolerate_loss_of(&[a, b]) {
             count("squeezes");
             self.stop(a);
             self.stop(b);
             if self.state(c) == Some(StoreState::Up) {
-                let _ = self.ask(|core, _| core.remove_store(c)).unwrap();
+                let _ = self.call(|core, _| core.remove_store(c)).unwrap();
             }
             // Wait until the two stores are considered disconnected, but not yet down.
-            self.let_pass(40 * SECOND);
+            self.run_for(40 * SECOND);
             self.set_max_replicas(3);
             self.make_durable();
-            self.returns(2 * MINUTE, a);
+            self.schedule_restart(2 * MINUTE, a);
         }
     }
 }

@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use scheduler::{
-    Instruction, OperatorInfo, Order, PeerChange, PeerChangeKind, RegionInfo, Status, Step,
-    StoreState, testing,
+    DispatchedStep, Instruction, OperatorInfo, PeerChange, PeerChangeKind, RegionInfo, Status,
+    Step, StoreState, testing,
 };
 use types::{KeyRange, Peer, PeerRole, RegionId, StoreId};
 
@@ -20,9 +20,9 @@ const GRACE: Duration = Duration::from_secs(25);
 
 impl Cluster {
     /// Records what `id` is used for, and asserts that it is not used for anything else.
-    pub(crate) fn use_id(&mut self, id: u64, what: String) {
-        if let Some(other) = self.used_ids.insert(id, what.clone()) {
-            assert_eq!(other, what, "id {id} was allocated twice");
+    pub(crate) fn use_id(&mut self, id: u64, usage: String) {
+        if let Some(other) = self.used_ids.insert(id, usage.clone()) {
+            assert_eq!(other, usage, "id {id} was allocated twice");
         }
     }
 
@@ -31,17 +31,17 @@ impl Cluster {
         match event {
             Event::Order(order) => {
                 if let Instruction::ChangePeer(PeerChange { peer, .. }) = order.instruction {
-                    let Order { region, .. } = **order;
-                    let what = format!("a peer of region {region} on store {}", peer.store_id);
-                    self.use_id(peer.id.0, what);
+                    let DispatchedStep { region, .. } = **order;
+                    let usage = format!("a peer of region {region} on store {}", peer.store_id);
+                    self.use_id(peer.id.0, usage);
                 }
             }
             Event::Split(region, ids) => {
                 self.use_id(ids.region.0, format!("region {}", ids.region));
                 for (old, id) in region.peers.iter().zip(&ids.peers) {
                     let store = old.store_id;
-                    let what = format!("a peer of region {} on store {store}", ids.region);
-                    self.use_id(id.0, what);
+                    let usage = format!("a peer of region {} on store {store}", ids.region);
+                    self.use_id(id.0, usage);
                 }
             }
             _ => {}
@@ -49,9 +49,9 @@ impl Cluster {
     }
 
     /// Asserts that an operator step would be safe if it were executed now.
-    pub(crate) fn check_order(&mut self, order: &Order) {
+    pub(crate) fn check_order(&mut self, order: &DispatchedStep) {
         if let Instruction::TransferLeader { to } = &order.instruction {
-            let is_dead = self.machines[&to.store_id].has_hung_up;
+            let is_dead = self.machines[&to.store_id].stream_closed;
             assert!(!is_dead, "leader transfer to a dead store: {order:?}");
         }
         let Some(group) = self.groups.get(&order.region) else { return };
@@ -62,7 +62,10 @@ impl Cluster {
         if testing::execute(&mut changed.info, &order.instruction, false).is_err() {
             if let Instruction::ChangePeer(PeerChange { kind, peer }) = order.instruction {
                 let leads = order.leader.id == peer.id;
-                assert!(!leads || kind != PeerChangeKind::Remove, "step removes the leader: {order:?}");
+                assert!(
+                    !leads || kind != PeerChangeKind::Remove,
+                    "step removes the leader: {order:?}"
+                );
             }
             return;
         }
@@ -71,7 +74,10 @@ impl Cluster {
             let voted =
                 group.peers().iter().any(|old| old.id == peer.id && old.role != PeerRole::Learner);
             let has_data = group.had_data.contains(&peer.id);
-            assert!(!votes || voted || has_data, "step promotes a peer that has no data: {order:?}, {group:?}");
+            assert!(
+                !votes || voted || has_data,
+                "step promotes a peer that has no data: {order:?}, {group:?}"
+            );
         }
         let voters = |group: &Group| {
             group.peers().iter().filter(|peer| peer.role != PeerRole::Learner).count()
@@ -81,14 +87,14 @@ impl Cluster {
             let least = former.map(|(max, _)| *max).chain([self.max_replicas]).min().unwrap();
             assert!(least < voters(group), "step leaves too few voters: {order:?}, {group:?}");
         }
-        let seems_there = |peer: &Peer| {
+        let seems_available = |peer: &Peer| {
             let recently = |since: Duration| self.now - since < GRACE;
             let alive = self.machines[&peer.store_id].died.is_none_or(recently);
             let lag = changed.lagging.get(&peer.id);
             alive && changed.had_data.contains(&peer.id) && lag.is_none_or(|&since| recently(since))
         };
-        let had = group.has_majority(seems_there);
-        let has = changed.has_majority(seems_there);
+        let had = group.has_majority(seems_available);
+        let has = changed.has_majority(seems_available);
         assert!(!had || has, "step costs the region its quorum: {order:?}, {group:?}");
     }
 
@@ -103,14 +109,18 @@ impl Cluster {
         let (Some(before), Some(known)) = (before, known) else { return };
         let range_changed = known.region.epoch.version < report.region.epoch.version;
         let is_new = |peer: &&Peer| !known.region.peers.iter().any(|old| old.id == peer.id);
-        let meddled =
-            report.region.peers.iter().filter(is_new).any(|peer| self.meddled.contains(&peer.id));
-        if before.status != Status::Running || !(range_changed || meddled) {
+        let changed_externally = report
+            .region
+            .peers
+            .iter()
+            .filter(is_new)
+            .any(|peer| self.external_peers.contains(&peer.id));
+        if before.status != Status::Running || !(range_changed || changed_externally) {
             return;
         }
         let after = self.scheduler().operator(report.region.id).unwrap().value;
-        let goes_on = after.status == Status::Running && after.steps == before.steps;
-        assert!(!goes_on, "operator kept running after its region changed: {after:?}");
+        let is_continuation = after.status == Status::Running && after.steps == before.steps;
+        assert!(!is_continuation, "operator kept running after its region changed: {after:?}");
     }
 
     pub(crate) fn check_every_tick(&mut self) {
@@ -130,8 +140,13 @@ impl Cluster {
         for info in regions {
             let epoch = info.region.epoch;
             let known = self.known_epochs.entry(info.region.id).or_insert(epoch);
-            let goes_on = known.version <= epoch.version && known.conf_ver <= epoch.conf_ver;
-            assert!(goes_on, "epoch of region {} regressed from {known} to {epoch}", info.region.id);
+            let is_continuation =
+                known.version <= epoch.version && known.conf_ver <= epoch.conf_ver;
+            assert!(
+                is_continuation,
+                "epoch of region {} regressed from {known} to {epoch}",
+                info.region.id
+            );
             *known = epoch;
         }
         // Without merges, the version of the region that contains a key never decreases.
@@ -139,9 +154,15 @@ impl Cluster {
             let key = &group.info.region.range.start;
             let Some(found) = self.scheduler().get_region(key).unwrap().value else { continue };
             let version = found.region.epoch.version;
-            assert!(version <= group.info.region.epoch.version, "scheduler's version is ahead of the region: {found:?}");
+            assert!(
+                version <= group.info.region.epoch.version,
+                "scheduler's version is ahead of the region: {found:?}"
+            );
             let known = self.known_versions.entry(key.clone()).or_insert(version);
-            assert!(*known <= version, "region version for a key regressed from {known} to {found:?}");
+            assert!(
+                *known <= version,
+                "region version for a key regressed from {known} to {found:?}"
+            );
             *known = version;
         }
     }
@@ -162,7 +183,10 @@ impl Cluster {
         }
         for (store, count) in adding {
             let limit = self.config.store_add_limit;
-            assert!(count <= limit, "add limit exceeded: {count} peers are being added to store {store}");
+            assert!(
+                count <= limit,
+                "add limit exceeded: {count} peers are being added to store {store}"
+            );
         }
     }
 
@@ -174,20 +198,23 @@ impl Cluster {
         else {
             return;
         };
-        if !self.judged.insert(new.id) {
+        if !self.checked.insert(new.id) {
             return;
         }
         let machine = &self.machines[&gone.store_id];
-        let silence = self.now - machine.missed_since(self.now).min(machine.heard);
+        let silence = self.now - machine.missed_since(self.now).min(machine.last_heartbeat);
         let is_gone = self.state(gone.store_id) == Some(StoreState::Tombstone);
-        assert!(is_gone || DOWN <= silence + SECOND, "replica replaced after only {silence:?} without heartbeats: {operator:?}");
+        assert!(
+            is_gone || DOWN <= silence + SECOND,
+            "replica replaced after only {silence:?} without heartbeats: {operator:?}"
+        );
     }
 
     /// Asserts that dead peers are removed first when a region has too many replicas. Each operator
     /// is checked once, when it first appears.
     fn check_removal(&mut self, operator: &OperatorInfo) {
         let Some(&Step::RemovePeer { peer: gone }) = operator.steps.last() else { return };
-        if !self.judged.insert(gone.id) {
+        if !self.checked.insert(gone.id) {
             return;
         }
         let known = self.scheduler().get_region_by_id(operator.region).unwrap().value.unwrap();
@@ -195,15 +222,15 @@ impl Cluster {
         let dead: Vec<&Peer> = voters
             .filter(|peer| {
                 let machine = &self.machines[&peer.store_id];
-                machine.died.is_some_and(|died| GRACE < self.now - died.max(machine.heard))
+                machine.died.is_some_and(|died| GRACE < self.now - died.max(machine.last_heartbeat))
             })
             .collect();
         let machine = &self.machines[&gone.store_id];
-        let was_there = machine.is_alive()
-            && self.now - machine.heard < 15 * SECOND
+        let was_healthy = machine.is_alive()
+            && self.now - machine.last_heartbeat < 15 * SECOND
             && self.state(gone.store_id) == Some(StoreState::Up);
         assert!(
-            dead.is_empty() || !was_there,
+            dead.is_empty() || !was_healthy,
             "healthy peer removed while {dead:?} are dead: {operator:?}"
         );
     }
@@ -216,7 +243,7 @@ impl Cluster {
             }
             for group in self.groups.values() {
                 let Some(peer) = group.info.region.peer_on(id) else { continue };
-                let age = self.now - group.born[&peer.id];
+                let age = self.now - group.added_at[&peer.id];
                 assert!(age < GRACE, "tombstone store {id} still has {peer:?} in {group:?}");
             }
         }
@@ -228,10 +255,7 @@ impl Cluster {
         for group in self.groups.values() {
             let region = &group.info.region;
             if region.peers.iter().any(|peer| peer.role != PeerRole::Voter) {
-                return Some(format!(
-                    "region {} has non-voter peers: {group:?}",
-                    region.id
-                ));
+                return Some(format!("region {} has non-voter peers: {group:?}", region.id));
             }
             if region.peers.len() != self.max_replicas {
                 return Some(format!(
@@ -242,18 +266,24 @@ impl Cluster {
             if let Some(peer) =
                 region.peers.iter().find(|peer| !in_service.contains(&peer.store_id))
             {
-                return Some(format!("region {} has {peer:?} on a store that is not in service", region.id));
+                return Some(format!(
+                    "region {} has {peer:?} on a store that is not in service",
+                    region.id
+                ));
             }
             if !region.peers.iter().all(|peer| group.has_data(peer.id)) {
                 return Some(format!("region {} has lagging peers", region.id));
             }
             let known = self.scheduler().get_region_by_id(region.id).unwrap().value;
-            let as_it_is = |known: &RegionInfo| {
+            let is_current = |known: &RegionInfo| {
                 let (size, leader) = (group.info.approximate_size, group.info.leader);
                 (&known.region, known.leader, known.approximate_size) == (region, leader, size)
             };
-            if !known.is_some_and(|known| as_it_is(&known)) {
-                return Some(format!("scheduler's view of region {} is stale: {group:?}", region.id));
+            if !known.is_some_and(|known| is_current(&known)) {
+                return Some(format!(
+                    "scheduler's view of region {} is stale: {group:?}",
+                    region.id
+                ));
             }
         }
         let leaving = self.machines.keys().find(|id| self.state(**id) == Some(StoreState::Offline));
@@ -287,12 +317,18 @@ impl Cluster {
                         && on_to.is_none()
                         && held(to) + 2 * weight(group) < held(from)
                     {
-                        return Some(format!("region {} should move from store {from} to store {to}", region.id));
+                        return Some(format!(
+                            "region {} should move from store {from} to store {to}",
+                            region.id
+                        ));
                     }
                     let leads = group.info.leader.is_some_and(|leader| leader.store_id == from);
                     let tolerance = self.config.leader_tolerance;
                     if leads && on_to.is_some() && led(to) + 2 * tolerance <= led(from) {
-                        return Some(format!("region {} should have its leader on store {to}", region.id));
+                        return Some(format!(
+                            "region {} should have its leader on store {to}",
+                            region.id
+                        ));
                     }
                 }
             }
@@ -301,7 +337,7 @@ impl Cluster {
     }
 
     /// Asserts that the scheduler's view of the regions matches the model.
-    pub(crate) fn check_picture(&self) {
+    pub(crate) fn check_cluster_view(&self) {
         let known = self.scheduler().scan_regions(&KeyRange::all(), 0).unwrap().value;
         let known: BTreeMap<RegionId, _> =
             known.iter().map(|info| (info.region.id, (info.region.clone(), info.leader))).collect();

@@ -10,8 +10,8 @@ use std::{
 
 use runtime::Rng;
 use scheduler::{
-    Answer, ChangeStyle, ClusterConfig, Instruction, LogPosition, Now, Order, Record, RegionInfo,
-    ScheduleConfig, Scheduler, SplitIds, Store, StoreStats, testing,
+    ChangeStyle, ClusterConfig, DispatchedStep, Instruction, LogPosition, Now, Record, RegionInfo,
+    Response, ScheduleConfig, Scheduler, SplitIds, Store, StoreStats, testing,
 };
 use types::{
     ApiMode, Bytes, ClusterId, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId,
@@ -46,9 +46,9 @@ pub(crate) struct Machine {
     /// The store is partitioned from the scheduler until this time.
     pub(crate) cut_off_until: Duration,
     /// When the scheduler last received a heartbeat from the store.
-    pub(crate) heard: Duration,
+    pub(crate) last_heartbeat: Duration,
     /// Whether the scheduler saw the store's heartbeat stream close and has had no heartbeat since.
-    pub(crate) has_hung_up: bool,
+    pub(crate) stream_closed: bool,
 }
 
 impl Machine {
@@ -69,11 +69,11 @@ impl Machine {
 pub(crate) enum Event {
     Tick,
     StoreBeat(StoreId),
-    HangUp(StoreId),
+    StreamClosed(StoreId),
     RegionBeat(RegionId),
     StoreReport(StoreStats),
     RegionReport(Box<RegionInfo>),
-    Order(Box<Order>),
+    Order(Box<DispatchedStep>),
     CatchUp(RegionId, PeerId),
     Elect(RegionId),
     Split(Box<Region>, SplitIds),
@@ -104,9 +104,9 @@ pub(crate) struct Cluster {
     /// The highest region version that the scheduler has reported for each start key.
     pub(crate) known_versions: BTreeMap<Bytes, u64>,
     /// Peers whose replacement or removal operator has already been checked.
-    pub(crate) judged: BTreeSet<PeerId>,
+    pub(crate) checked: BTreeSet<PeerId>,
     /// Peers that were added without involving the scheduler.
-    pub(crate) meddled: BTreeSet<PeerId>,
+    pub(crate) external_peers: BTreeSet<PeerId>,
     pub(crate) config: ScheduleConfig,
     /// The number of dead machines that are scheduled to restart.
     pub(super) returning: usize,
@@ -120,7 +120,7 @@ impl Cluster {
         let config = ScheduleConfig {
             max_store_down_time: DOWN,
             prepare_timeout: MINUTE,
-            region_silent_time: MINUTE,
+            region_heartbeat_timeout: MINUTE,
             store_add_limit: 2,
             store_remove_limit: 4,
             leader_tolerance: rng.range(1..=4),
@@ -142,8 +142,8 @@ impl Cluster {
             used_ids: BTreeMap::new(),
             known_epochs: BTreeMap::new(),
             known_versions: BTreeMap::new(),
-            judged: BTreeSet::new(),
-            meddled: BTreeSet::new(),
+            checked: BTreeSet::new(),
+            external_peers: BTreeSet::new(),
             config,
             returning: 0,
             loss: [0.0, 0.05, 0.15][rng.range(0..3) as usize],
@@ -160,9 +160,9 @@ impl Cluster {
     }
 
     /// Calls `act` on the scheduler core.
-    pub(crate) fn ask<T>(&mut self, act: impl FnOnce(&mut Scheduler, Now) -> T) -> T {
-        let asked = self.world.with(SCHEDULER, |member, context| member.0.act(context, act));
-        asked.expect("scheduler should be running").expect("disk I/O should succeed")
+    pub(crate) fn call<T>(&mut self, act: impl FnOnce(&mut Scheduler, Now) -> T) -> T {
+        let result = self.world.with(SCHEDULER, |member, context| member.0.act(context, act));
+        result.expect("scheduler should be running").expect("disk I/O should succeed")
     }
 
     /// Returns the first id beyond the recorded id window.
@@ -199,12 +199,12 @@ impl Cluster {
         let mut core = Scheduler::new(CLUSTER, ApiMode::V1);
         let ids = core.alloc_id(3).unwrap().value;
         assert_eq!((ids.first, ids.last), (1, 3));
-        for (id, what) in [(1, "store 1"), (2, "region 2"), (3, "a peer of region 2 on store 1")] {
-            self.used_ids.insert(id, what.to_owned());
+        for (id, usage) in [(1, "store 1"), (2, "region 2"), (3, "a peer of region 2 on store 1")] {
+            self.used_ids.insert(id, usage.to_owned());
         }
         let store = Store { id: StoreId(1), address: "1".into(), ..Store::default() };
         let _ = core.bootstrap(store, vec![region.clone()], ApiMode::V1).unwrap();
-        machine::found(self.world.disk(SCHEDULER), &core, &[]);
+        machine::bootstrap(self.world.disk(SCHEDULER), &core, &[]);
         self.boot();
         let leader = Some(peer);
         let size = self.size();
@@ -221,11 +221,11 @@ impl Cluster {
     }
 
     /// Advances virtual time by `time`, handling all events that become due.
-    pub(crate) fn let_pass(&mut self, time: Duration) {
+    pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while self.world.next_time().is_some_and(|time| Duration::from_micros(time) <= end) {
             if let Some(event) = self.world.step() {
-                self.happen(event);
+                self.handle(event);
             }
         }
     }
@@ -239,7 +239,7 @@ impl Cluster {
         self.world.schedule(delay.as_micros() as u64, event);
     }
 
-    pub(super) fn happen(&mut self, event: Event) {
+    pub(super) fn handle(&mut self, event: Event) {
         self.now = Duration::from_micros(self.world.now());
         match event {
             Event::Tick => self.tick(),
@@ -250,18 +250,18 @@ impl Cluster {
                     self.after(20 * SECOND, Event::RegionBeat(id));
                 }
             }
-            Event::HangUp(id) => {
+            Event::StreamClosed(id) => {
                 let machine = self.machines.get_mut(&id).unwrap();
-                machine.has_hung_up = !machine.is_alive();
-                if machine.has_hung_up {
-                    self.ask(|core, _| core.store_hung_up(id));
+                machine.stream_closed = !machine.is_alive();
+                if machine.stream_closed {
+                    self.call(|core, _| core.store_stream_closed(id));
                 }
             }
             Event::StoreReport(stats) => {
                 let machine = self.machines.get_mut(&stats.store_id).unwrap();
-                (machine.heard, machine.has_hung_up) = (self.now, false);
+                (machine.last_heartbeat, machine.stream_closed) = (self.now, false);
                 // Heartbeats from tombstone stores are rejected, so ignore errors.
-                let _ = self.ask(|core, now| core.store_heartbeat(now, stats));
+                let _ = self.call(|core, now| core.store_heartbeat(now, stats));
             }
             Event::RegionReport(report) => self.on_region_report(*report),
             Event::Order(order) => self.execute(&order),
@@ -269,10 +269,10 @@ impl Cluster {
             Event::Elect(region) => self.elect(region),
             Event::Split(region, ids) => self.split(&region, &ids),
             Event::SplitReport(regions) => {
-                let answer = self.ask(|core, _| core.report_batch_split(regions));
-                assert!(answer.is_ok(), "split report was rejected: {answer:?}");
+                let response = self.call(|core, _| core.report_batch_split(regions));
+                assert!(response.is_ok(), "split report was rejected: {response:?}");
             }
-            Event::Return(id) => self.return_machine(id),
+            Event::Return(id) => self.restart_machine(id),
             Event::Crash => self.crash_scheduler(),
             Event::Squeeze => self.squeeze(),
             Event::Chaos => {
@@ -285,9 +285,9 @@ impl Cluster {
     }
 
     fn tick(&mut self) {
-        let Answer { value: orders, after } = self.ask(|core, now| {
+        let Response { value: orders, after } = self.call(|core, now| {
             core.tick(now);
-            core.take_orders()
+            core.take_dispatched_steps()
         });
         for order in orders {
             self.issue(order, after);
@@ -308,16 +308,16 @@ impl Cluster {
     }
 
     /// Sends `event` once the scheduler's log is durable up to `after`.
-    pub(crate) fn hold(&mut self, after: LogPosition, event: Event) {
+    pub(crate) fn defer(&mut self, after: LogPosition, event: Event) {
         self.world.with(SCHEDULER, |member, context| {
-            member.0.hold(after, Box::new(|context| context.outside.push(event)), context);
+            member.0.defer(after, Box::new(|context| context.harness.push(event)), context);
         });
         self.release();
     }
 
     /// Passes the scheduler's outgoing messages to the lossy network.
     pub(super) fn release(&mut self) {
-        for event in std::mem::take(&mut self.world.outside) {
+        for event in std::mem::take(&mut self.world.harness) {
             self.note_ids(&event);
             if !self.is_lost() && !self.is_cut_off(&event) {
                 let delay = self.random_delay();
@@ -341,7 +341,7 @@ impl Cluster {
         self.known_epochs.clear();
         self.known_versions.clear();
         for machine in self.machines.values_mut() {
-            machine.heard = self.now;
+            machine.last_heartbeat = self.now;
         }
         let max = self.scheduler().cluster_config().unwrap().value.max_peer_count;
         self.max_replicas = max as usize;
@@ -349,7 +349,7 @@ impl Cluster {
 
     pub(crate) fn set_max_replicas(&mut self, max: usize) {
         let config = ClusterConfig { max_peer_count: max as u32 };
-        let _ = self.ask(|core, _| core.put_cluster_config(config)).unwrap();
+        let _ = self.call(|core, _| core.put_cluster_config(config)).unwrap();
         self.former_replicas.push((self.max_replicas, self.now + 11 * MINUTE));
         self.max_replicas = max;
     }
@@ -372,8 +372,8 @@ impl Cluster {
 /// The model of stores and regions.
 impl Cluster {
     pub(crate) fn start_machine(&mut self, id: StoreId) {
-        let heard = self.now;
-        self.machines.insert(id, Machine { heard, ..Machine::default() });
+        let last_heartbeat = self.now;
+        self.machines.insert(id, Machine { last_heartbeat, ..Machine::default() });
         self.after(Duration::ZERO, Event::StoreBeat(id));
     }
 
@@ -414,10 +414,11 @@ impl Cluster {
     }
 
     fn on_region_report(&mut self, report: RegionInfo) {
-        let before = self.scheduler().operator(report.region.id).ok().map(|answer| answer.value);
+        let before =
+            self.scheduler().operator(report.region.id).ok().map(|response| response.value);
         let known = self.scheduler().get_region_by_id(report.region.id).unwrap().value;
-        let answer = self.ask(|core, _| core.region_heartbeat(report.clone()));
-        if let Ok(Answer { value, after }) = answer {
+        let response = self.call(|core, _| core.region_heartbeat(report.clone()));
+        if let Ok(Response { value, after }) = response {
             self.check_operator_after(before, known.as_deref(), &report);
             if let Some(order) = value {
                 self.issue(order, after);
@@ -425,23 +426,23 @@ impl Cluster {
         }
     }
 
-    fn issue(&mut self, order: Order, after: LogPosition) {
+    fn issue(&mut self, order: DispatchedStep, after: LogPosition) {
         self.check_order(&order);
-        self.hold(after, Event::Order(Box::new(order)));
+        self.defer(after, Event::Order(Box::new(order)));
     }
 
     /// Returns true if `peer` is alive and caught up, so that it counts towards a quorum.
-    pub(crate) fn is_there(&self, group: &Group, peer: &Peer) -> bool {
+    pub(crate) fn is_available(&self, group: &Group, peer: &Peer) -> bool {
         self.machines[&peer.store_id].is_alive() && group.has_data(peer.id)
     }
 
     pub(crate) fn has_majority(&self, group: &Group) -> bool {
-        group.has_majority(|peer| self.is_there(group, peer))
+        group.has_majority(|peer| self.is_available(group, peer))
     }
 
     /// Executes an operator step on the region's leader. The step is ignored if its epoch or leader
     /// is stale.
-    fn execute(&mut self, order: &Order) {
+    fn execute(&mut self, order: &DispatchedStep) {
         let Some(group) = self.groups.get(&order.region) else { return };
         let is_leader = group.info.leader.is_some_and(|leader| leader.id == order.leader.id);
         let is_alive = self.machines[&order.leader.store_id].is_alive();
@@ -456,7 +457,7 @@ impl Cluster {
             return;
         }
         if let Instruction::TransferLeader { to } = &order.instruction {
-            if !self.is_there(group, to) {
+            if !self.is_available(group, to) {
                 return;
             }
             changed.info.term += 1;
@@ -502,7 +503,7 @@ impl Cluster {
             .peers()
             .iter()
             .filter(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::IncomingVoter))
-            .filter(|peer| self.is_there(group, peer))
+            .filter(|peer| self.is_available(group, peer))
             .copied()
             .collect();
         let chosen = candidates[self.rng.range(0..candidates.len() as u64) as usize];
@@ -512,14 +513,14 @@ impl Cluster {
         self.report(region);
     }
 
-    fn split(&mut self, asked: &Region, ids: &SplitIds) {
-        let Some(group) = self.groups.get(&asked.id) else { return };
+    fn split(&mut self, requested: &Region, ids: &SplitIds) {
+        let Some(group) = self.groups.get(&requested.id) else { return };
         let is_led = group.info.leader.is_some_and(|l| self.machines[&l.store_id].is_alive());
         let may_split = is_led && self.has_majority(group) && !group.is_joint();
-        if group.info.region != *asked || !may_split {
+        if group.info.region != *requested || !may_split {
             return;
         }
-        let Some(middle) = middle(&asked.range) else { return };
+        let Some(middle) = middle(&requested.range) else { return };
         let now = self.now;
         let before = group.report(self.now, |store| self.machines[&store].died);
         let mut old = group.clone();
@@ -553,7 +554,7 @@ impl Cluster {
         }
         count("splits");
         self.groups.insert(ids.region, new);
-        self.groups.insert(asked.id, old);
+        self.groups.insert(requested.id, old);
         self.after(Duration::ZERO, Event::RegionBeat(ids.region));
         if self.rng.chance(0.3) {
             // Skip the split report and deliver a stale pre-split heartbeat for the old region
@@ -566,7 +567,7 @@ impl Cluster {
             let delay = self.random_delay();
             self.after(delay, Event::SplitReport(regions));
         }
-        self.report(asked.id);
+        self.report(requested.id);
     }
 
     pub(crate) fn stop_machine(&mut self, id: StoreId) {
@@ -578,11 +579,11 @@ impl Cluster {
         machine.missed_since.get_or_insert(now);
         machine.died = Some(now);
         // Close the stream only after all in-flight heartbeats have arrived.
-        self.after(4 * SECOND, Event::HangUp(id));
+        self.after(4 * SECOND, Event::StreamClosed(id));
     }
 
     /// Restarts a dead machine with its data intact.
-    pub(crate) fn return_machine(&mut self, id: StoreId) {
+    pub(crate) fn restart_machine(&mut self, id: StoreId) {
         self.returning -= 1;
         let machine = self.machines.get_mut(&id).unwrap();
         if machine.died.take().is_none() {

@@ -17,14 +17,14 @@ pub(crate) struct Group {
     /// Lagging peers, each with the time at which it started lagging.
     pub(crate) lagging: BTreeMap<PeerId, Duration>,
     /// The time at which each peer was added.
-    pub(crate) born: BTreeMap<PeerId, Duration>,
+    pub(crate) added_at: BTreeMap<PeerId, Duration>,
 }
 
 impl Group {
     pub(crate) fn new(info: RegionInfo, now: Duration) -> Group {
         let ids = || info.region.peers.iter().map(|peer| peer.id);
-        let (had_data, born) = (ids().collect(), ids().map(|id| (id, now)).collect());
-        Group { had_data, born, lagging: BTreeMap::new(), info }
+        let (had_data, added_at) = (ids().collect(), ids().map(|id| (id, now)).collect());
+        Group { had_data, added_at, lagging: BTreeMap::new(), info }
     }
 
     pub(crate) fn peers(&self) -> &[Peer] {
@@ -37,14 +37,14 @@ impl Group {
 
     /// Returns true if the voters that satisfy `is_available` form a quorum. A joint configuration
     /// needs a majority of both the old and the new voters.
-    pub(crate) fn has_majority(&self, is_there: impl Fn(&Peer) -> bool) -> bool {
+    pub(crate) fn has_majority(&self, is_available: impl Fn(&Peer) -> bool) -> bool {
         let majority = |other: PeerRole| {
             let voters = || {
                 self.peers()
                     .iter()
                     .filter(|peer| peer.role == PeerRole::Voter || peer.role == other)
             };
-            voters().count() < 2 * voters().filter(|peer| is_there(peer)).count()
+            voters().count() < 2 * voters().filter(|peer| is_available(peer)).count()
         };
         majority(PeerRole::IncomingVoter) && majority(PeerRole::DemotingVoter)
     }
@@ -78,13 +78,14 @@ impl Group {
 
     /// Updates the per-peer state after a conf change, and returns the added peers.
     pub(crate) fn settle(&mut self, now: Duration) -> Vec<PeerId> {
-        let there: BTreeSet<PeerId> = self.peers().iter().map(|peer| peer.id).collect();
-        self.born.retain(|id, _| there.contains(id));
-        self.lagging.retain(|id, _| there.contains(id));
-        self.had_data.retain(|id| there.contains(id));
-        let new: Vec<PeerId> = there.into_iter().filter(|id| !self.born.contains_key(id)).collect();
+        let current: BTreeSet<PeerId> = self.peers().iter().map(|peer| peer.id).collect();
+        self.added_at.retain(|id, _| current.contains(id));
+        self.lagging.retain(|id, _| current.contains(id));
+        self.had_data.retain(|id| current.contains(id));
+        let new: Vec<PeerId> =
+            current.into_iter().filter(|id| !self.added_at.contains_key(id)).collect();
         for &id in &new {
-            self.born.insert(id, now);
+            self.added_at.insert(id, now);
             self.lagging.insert(id, now);
         }
         new

@@ -23,14 +23,14 @@ use crate::{
     checker::{Verdict, Violation},
     required::Required,
     rng::Seed,
-    runner::{self, Mutant, Play, Run, Settings, Simulation},
-    scheduler::{Input, Letter, SchedulerProcess, Surroundings},
+    runner::{self, Mutant, Run, Scenario, Settings, Simulation},
+    scheduler::{Envelope, Input, SchedulerEnv, SchedulerProcess},
     swarm::{Fault, Swarm},
     world::{Context, Files, Node, Time, World},
 };
 
 /// Coverage probes that a batch of seeds must hit.
-const MARKS: &[&str] = &[
+const REQUIRED_PROBES: &[&str] = &[
     "the leader is a demoting voter in a joint configuration",
     "an operator is cancelled by a region split",
     "an operator is cancelled by an unrelated conf change",
@@ -43,10 +43,10 @@ pub(crate) struct Member(SchedulerProcess<Member>);
 
 impl Node for Member {
     type Input = Input<Member>;
-    type Message = Letter;
+    type Message = Envelope;
     type Disk = Files;
     /// The responses and operator steps that the scheduler has sent.
-    type Outside = Vec<Event>;
+    type Harness = Vec<Event>;
     type Action = Event;
 
     fn handle(&mut self, input: Input<Member>, context: &mut Context<'_, Member>) {
@@ -56,17 +56,17 @@ impl Node for Member {
 
 /// No hooks are needed: [`Cluster`] collects operator steps on its own ticks, and there are no
 /// other members.
-impl Surroundings for Member {}
+impl SchedulerEnv for Member {}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Chaos,
     /// Faults have stopped. Waits for the cluster to converge.
-    Calm,
+    Converging,
     /// The cluster has converged, but earlier messages may still be in flight.
     Settled,
     /// The scheduler must stay idle.
-    Still,
+    Idle,
     Done,
 }
 
@@ -76,21 +76,22 @@ pub struct Clusters {
     phase: Phase,
     deadline: Duration,
     /// The time by which the cluster must have converged.
-    calm_until: Duration,
+    convergence_deadline: Duration,
 }
 
 impl Simulation for Clusters {
     const COMMAND: &'static str = "scheduler ";
-    const USUAL: Settings = Settings::of(20 * 60_000_000);
-    const REQUIRED: &'static [Required] = &[Required { from_seeds: 16, marks: MARKS, counts: &[] }];
+    const DEFAULT_SETTINGS: Settings = Settings::of(20 * 60_000_000);
+    const REQUIRED: &'static [Required] =
+        &[Required { from_seeds: 16, marks: REQUIRED_PROBES, counts: &[] }];
     const MUTANTS: &'static [&'static [Mutant]] = &[scheduler::MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
-        runner::play::<Clusters>(seed, settings)
+        runner::run_scenario::<Clusters>(seed, settings)
     }
 }
 
-impl Play for Clusters {
+impl Scenario for Clusters {
     const EVENTS_MAX: u64 = 10_000_000;
     // Faults for the modelled stores are injected by `chaos.rs` instead of the nemesis.
     const FAULTS: &'static [Fault] = &[];
@@ -101,7 +102,7 @@ impl Play for Clusters {
             cluster: Cluster::new(root, &swarm, settings),
             phase: Phase::Chaos,
             deadline: Duration::from_micros(settings.chaos),
-            calm_until: Duration::ZERO,
+            convergence_deadline: Duration::ZERO,
         }
     }
 
@@ -111,7 +112,7 @@ impl Play for Clusters {
 
     fn begin(&mut self) -> Verdict {
         for _ in 0..self.cluster.rng.range(0..14) {
-            self.cluster.let_pass(3 * SECOND);
+            self.cluster.run_for(3 * SECOND);
             self.cluster.ask_split();
         }
         self.cluster.after(30 * SECOND, Event::Chaos);
@@ -124,12 +125,12 @@ impl Play for Clusters {
             return Ok(());
         }
         let is_tick = matches!(event, Event::Tick);
-        self.cluster.happen(event);
+        self.cluster.handle(event);
         match self.phase {
-            Phase::Calm if is_tick && self.cluster.is_settled() => {
+            Phase::Converging if is_tick && self.cluster.is_settled() => {
                 self.enter(Phase::Settled, MINUTE + 5 * SECOND);
             }
-            Phase::Still if is_tick => {
+            Phase::Idle if is_tick => {
                 let running = self.cluster.scheduler().operators().value;
                 if !running.is_empty() {
                     let details = format!("{running:?}");
@@ -141,7 +142,7 @@ impl Play for Clusters {
         Ok(())
     }
 
-    fn listen(&mut self) -> Verdict {
+    fn observe(&mut self) -> Verdict {
         self.cluster.release();
         Ok(())
     }
@@ -153,28 +154,28 @@ impl Play for Clusters {
     fn deadline_passed(&mut self) -> Verdict {
         match self.phase {
             Phase::Chaos => {
-                self.cluster.calm_down();
-                self.enter(Phase::Calm, 30 * MINUTE);
-                self.calm_until = self.deadline;
+                self.cluster.end_chaos();
+                self.enter(Phase::Converging, 30 * MINUTE);
+                self.convergence_deadline = self.deadline;
             }
             Phase::Settled if self.cluster.unsettled().is_none() => {
-                self.enter(Phase::Still, 10 * MINUTE);
+                self.enter(Phase::Idle, 10 * MINUTE);
             }
-            Phase::Settled if self.cluster.now < self.calm_until => {
-                self.phase = Phase::Calm;
-                self.deadline = self.calm_until;
+            Phase::Settled if self.cluster.now < self.convergence_deadline => {
+                self.phase = Phase::Converging;
+                self.deadline = self.convergence_deadline;
             }
-            Phase::Calm | Phase::Settled => {
+            Phase::Converging | Phase::Settled => {
                 let details = self.cluster.unsettled().unwrap_or_default();
                 return Err(Violation::new("cluster converges", details));
             }
-            Phase::Still | Phase::Done => self.phase = Phase::Done,
+            Phase::Idle | Phase::Done => self.phase = Phase::Done,
         }
         Ok(())
     }
 
     fn finish(&mut self) -> Verdict {
-        self.cluster.check_picture();
+        self.cluster.check_cluster_view();
         Ok(())
     }
 }

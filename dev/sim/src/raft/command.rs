@@ -58,7 +58,7 @@ pub(crate) fn entry_fingerprint(entry: &Entry) -> u64 {
 
 /// The initial log index and term of a group. Starting above 0 forces later members to join via a
 /// snapshot, which is the only way to learn the initial configuration.
-pub(crate) const FOUNDED: (u64, u64) = (5, 5);
+pub(crate) const INITIAL_POSITION: (u64, u64) = (5, 5);
 
 /// The state of the replicated state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,13 +75,17 @@ pub(crate) struct State {
 
 impl State {
     /// Returns the initial state of a new group.
-    pub(crate) fn founding() -> State {
-        State { applied: FOUNDED.0, term: FOUNDED.1, ..State::default() }
+    pub(crate) fn initial() -> State {
+        State { applied: INITIAL_POSITION.0, term: INITIAL_POSITION.1, ..State::default() }
     }
 
     /// Applies the next entry.
     pub(crate) fn apply(&mut self, entry: &Entry) {
-        assert_eq!(entry.index, self.applied + 1, "entries should be applied in order, exactly once");
+        assert_eq!(
+            entry.index,
+            self.applied + 1,
+            "entries should be applied in order, exactly once"
+        );
         self.applied = entry.index;
         self.term = entry.term;
         self.chain = mix(self.chain ^ entry_fingerprint(entry)) ^ mix(entry.term);
@@ -137,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_comes_back_and_its_chain_knows_the_order() {
+    fn state_round_trips_and_fingerprint_depends_on_order() {
         let one = Command { key: 1, value: 10 }.encode(3);
         let two = Command { key: 2, value: 20 }.encode(0);
         let mut state = State::default();
@@ -153,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn noops_and_changes_of_members_are_in_the_chain_alone() {
+    fn noop_entry_only_changes_hash_chain() {
         let mut state = State::default();
         state.apply(&entry(1, Bytes::new()));
         assert!(state.registers.is_empty() && state.chain != 0);

@@ -15,20 +15,20 @@ use raft::{ConfState, Storage};
 use runtime::Rng;
 
 use super::{
+    checkers::Checkers,
     command::Command,
-    judge::Judge,
+    events::{Input, Report, Request},
     log::DiskLog,
-    members::{draw_change, draw_core, survives_loss},
+    members::{random_change, random_quorum, survives_loss},
     node::{self, RaftNode, has_change, peer_id},
     options::Options,
-    words::{Input, Report, Request},
 };
 use crate::{
     checker::{Verdict, Violation},
-    nemesis::{Blow, FaultKind, Moment, Nemesis, Patience, Plan, View},
+    nemesis::{FaultKind, FollowUp, Nemesis, NodeEvent, Plan, Timeouts, View},
     required::{REQUIRED, REQUIRED_COUNTS, Required},
     rng::{Seed, index, pick},
-    runner::{self, Mutant, Play, Run, Settings, Simulation},
+    runner::{self, Mutant, Run, Scenario, Settings, Simulation},
     swarm::{Fault, SECOND, Swarm},
     world::{MachineId, Side, Time, World, network::exponential},
 };
@@ -50,7 +50,7 @@ pub(crate) enum Action {
     /// The admin requests a leader transfer.
     Transfer,
     /// Checks whether the current phase has reached its goal.
-    Look,
+    CheckPhase,
 }
 
 impl From<Plan> for Action {
@@ -61,7 +61,7 @@ impl From<Plan> for Action {
 
 /// The scenario's bookkeeping for one machine.
 #[derive(Clone, Copy, Debug, Default)]
-struct Home {
+struct MachineState {
     /// The disk generation, which is incremented each time the disk is wiped.
     disk: u64,
     /// Whether the machine must stay down for now.
@@ -94,8 +94,8 @@ pub struct RaftGroup {
     nemesis: Nemesis,
     /// The random stream for the clients and the admin.
     rng: Rng,
-    judge: Judge,
-    homes: Vec<Home>,
+    checkers: Checkers,
+    machines: Vec<MachineState>,
     /// Peers whose disks were wiped.
     lost: BTreeSet<u64>,
     phase: Phase,
@@ -107,17 +107,17 @@ pub struct RaftGroup {
 
 impl Simulation for RaftGroup {
     const COMMAND: &'static str = "";
-    const USUAL: Settings = Settings::of(20 * SECOND);
+    const DEFAULT_SETTINGS: Settings = Settings::of(20 * SECOND);
     const REQUIRED: &'static [Required] =
         &[Required { from_seeds: 400, marks: REQUIRED, counts: REQUIRED_COUNTS }];
     const MUTANTS: &'static [&'static [Mutant]] = &[raft::MUTANTS];
 
     fn run(seed: u64, settings: Settings) -> Run {
-        runner::play::<RaftGroup>(seed, settings)
+        runner::run_scenario::<RaftGroup>(seed, settings)
     }
 }
 
-impl Play for RaftGroup {
+impl Scenario for RaftGroup {
     // A typical run has 20,000 to 100,000 events.
     const EVENTS_MAX: u64 = 3_000_000;
     const FAULTS: &'static [Fault] = &[
@@ -128,32 +128,35 @@ impl Play for RaftGroup {
         (FaultKind::NewLeader, 0.2, 3.0),
         (FaultKind::Clog, 0.3, 5.0),
         (FaultKind::Freeze, 0.8, 10.0),
-        (FaultKind::Doze, 1.0, 15.0),
+        (FaultKind::PauseLeader, 1.0, 15.0),
         (FaultKind::WallJump, 1.0, 8.0),
         (FaultKind::Stall, 0.5, 8.0),
         (FaultKind::SyncError, 1.0, 10.0),
         (FaultKind::FullDisk, 2.0, 15.0),
         (FaultKind::CutPower, 1.5, 10.0),
         (FaultKind::Wipe, 2.0, 12.0),
-        (FaultKind::Usurp, 1.0, 10.0),
+        (FaultKind::ForceElection, 1.0, 10.0),
     ];
     type Node = RaftNode;
 
     fn new(root: Seed, swarm: Swarm, settings: Settings) -> RaftGroup {
-        let options = Options::draw(root, &swarm);
+        let options = Options::sample(root, &swarm);
         let first = ConfState::of_voters((0..options.voters).map(|machine| peer_id(machine, 0)));
         let world = World::new(root, swarm.world_options(settings.text), Vec::new());
         world.trace.line(0, || format!("{swarm:#?}\n{options:#?}"));
         let leader = options.election_min();
         // This scenario has no timeout for dead machines and does not depend on the wall clock.
-        let patience = Patience { leader, machine: 0, date: 3_600 * SECOND };
+        let timeouts = Timeouts { leader, machine: 0, clock_jump: 3_600 * SECOND };
         RaftGroup {
             world,
-            nemesis: Nemesis::new(&swarm, patience, root.stream("faults")),
+            nemesis: Nemesis::new(&swarm, timeouts, root.stream("faults")),
             rng: root.stream("workload"),
-            judge: Judge::new(first),
-            homes: (0..swarm.machines)
-                .map(|machine| Home { was_member: machine < options.voters, ..Home::default() })
+            checkers: Checkers::new(first),
+            machines: (0..swarm.machines)
+                .map(|machine| MachineState {
+                    was_member: machine < options.voters,
+                    ..MachineState::default()
+                })
                 .collect(),
             lost: BTreeSet::new(),
             phase: Phase::Chaos,
@@ -173,64 +176,67 @@ impl Play for RaftGroup {
             self.boot(machine)?;
         }
         self.nemesis.begin(&mut self.world);
-        for action in [Action::Write, Action::Read, Action::Change, Action::Transfer, Action::Look]
+        for action in
+            [Action::Write, Action::Read, Action::Change, Action::Transfer, Action::CheckPhase]
         {
-            self.again(action);
+            self.reschedule(action);
         }
         Ok(())
     }
 
     fn act(&mut self, action: Action) -> Verdict {
         // Drop actions that were scheduled in an earlier phase and no longer apply.
-        if self.pause_before(&action).is_none() && !matches!(action, Action::Fault(_)) {
+        if self.mean_interval(&action).is_none() && !matches!(action, Action::Fault(_)) {
             return Ok(());
         }
         match &action {
             Action::Fault(Plan::Boot(machine)) => {
                 let machine = *machine;
-                if !self.homes[machine].dead && self.world.process(machine).is_none() {
+                if !self.machines[machine].dead && self.world.process(machine).is_none() {
                     self.boot(machine)?;
                 }
             }
-            Action::Fault(plan) => self.strike(*plan),
+            Action::Fault(plan) => self.run_nemesis(*plan),
             Action::Write => self.write(),
             Action::Read => self.read(),
             Action::Change => self.change(),
             Action::Transfer => self.transfer(),
-            Action::Look => self.look()?,
+            Action::CheckPhase => self.check_phase()?,
         }
         if !matches!(action, Action::Fault(_)) {
-            self.again(action);
+            self.reschedule(action);
         }
         Ok(())
     }
 
     /// Passes the nodes' reports to the nemesis and the checkers, and schedules restarts for
     /// processes that exited.
-    fn listen(&mut self) -> Verdict {
-        for (machine, report) in std::mem::take(&mut self.world.outside) {
+    fn observe(&mut self) -> Verdict {
+        for (machine, report) in std::mem::take(&mut self.world.harness) {
             match &report {
                 Report::Leads { term, .. } => {
-                    self.homes[machine].leads_in = Some(*term);
+                    self.machines[machine].leads_in = Some(*term);
                     self.nemesis.elected(&mut self.world, machine);
                 }
                 Report::Committed { .. } => {
-                    self.nemesis.notice(&mut self.world, Moment::Commits(machine));
+                    self.nemesis.notice(&mut self.world, NodeEvent::Commits(machine));
                 }
                 Report::Confirms { leader } => {
-                    self.nemesis
-                        .notice(&mut self.world, Moment::IsAnswered(node::machine_of(*leader)));
+                    self.nemesis.notice(
+                        &mut self.world,
+                        NodeEvent::ResponseInFlight(node::machine_of(*leader)),
+                    );
                 }
                 Report::Campaigns => {
-                    self.homes[machine].leads_in = None;
-                    self.nemesis.notice(&mut self.world, Moment::Campaigns(machine));
+                    self.machines[machine].leads_in = None;
+                    self.nemesis.notice(&mut self.world, NodeEvent::Campaigns(machine));
                 }
                 Report::Started { .. } | Report::Follows => {
-                    self.homes[machine].leads_in = None;
+                    self.machines[machine].leads_in = None;
                 }
                 Report::Members { conf, .. } => {
-                    for (machine, home) in self.homes.iter_mut().enumerate() {
-                        home.was_member |= conf.contains(peer_id(machine, home.disk));
+                    for (machine, slot) in self.machines.iter_mut().enumerate() {
+                        slot.was_member |= conf.contains(peer_id(machine, slot.disk));
                     }
                 }
                 Report::Written { value, .. } => self.succeeded(*value, true),
@@ -238,7 +244,7 @@ impl Play for RaftGroup {
                 _ => {}
             }
             let log = self.world.process(machine).map(RaftNode::log);
-            self.judge.hear(report, log)?;
+            self.checkers.observe(report, log)?;
         }
         for machine in self.world.take_stopped() {
             let delay = self.rng.range(1_000..2 * SECOND);
@@ -256,7 +262,8 @@ impl Play for RaftGroup {
             Phase::Chaos => self.heal_quorum(),
             Phase::Quorum { written, read, .. } => {
                 let details = format!(
-                    "no progress after {} s with a healthy quorum (write committed: {written}, read completed: {read}); {}",
+                    "no progress after {} s with a healthy quorum (write committed: {written}, \
+                     read completed: {read}); {}",
                     self.options.liveness_bound() / SECOND,
                     self.describe()
                 );
@@ -275,17 +282,19 @@ impl Play for RaftGroup {
     }
 
     fn finish(&mut self) -> Verdict {
-        self.judge.finish()
+        self.checkers.finish()
     }
 
     fn describe(&self) -> String {
-        let (index, conf) = self.judge.members();
-        let mut words = format!("; configuration at index {index}: {conf:?}; lost peers: {:?}", self.lost);
+        let (index, conf) = self.checkers.members();
+        let mut text =
+            format!("; configuration at index {index}: {conf:?}; lost peers: {:?}", self.lost);
         for (machine, process) in self.world.processes() {
             let status = process.status();
             let differs = if process.conf() == conf { "" } else { " (different configuration)" };
-            words += &format!(
-                "; m{machine}{differs} peer {} {:?} term {} leader {} applied {} committed {} last {}",
+            text += &format!(
+                "; m{machine}{differs} peer {} {:?} term {} leader {} applied {} committed {} \
+                 last {}",
                 status.id,
                 status.role,
                 status.term,
@@ -295,22 +304,22 @@ impl Play for RaftGroup {
                 status.last_index
             );
         }
-        words
+        text
     }
 
     fn counts(&self) -> Vec<(&'static str, u64)> {
         vec![
-            ("elections", self.judge.elections()),
-            ("entries_committed", self.judge.last_committed()),
-            ("operations_checked", self.judge.answers()),
+            ("elections", self.checkers.elections()),
+            ("entries_committed", self.checkers.last_committed()),
+            ("operations_checked", self.checkers.responses()),
         ]
     }
 }
 
 impl RaftGroup {
     /// Schedules the next action of this kind, unless the current phase has none.
-    fn again(&mut self, action: Action) {
-        if let Some(mean) = self.pause_before(&action) {
+    fn reschedule(&mut self, action: Action) {
+        if let Some(mean) = self.mean_interval(&action) {
             let delay = exponential(&mut self.rng, mean) + 1;
             self.world.schedule(delay, action);
         }
@@ -318,21 +327,21 @@ impl RaftGroup {
 
     /// Returns the mean interval between actions of this kind in microseconds, or `None` if the
     /// current phase has none.
-    fn pause_before(&self, action: &Action) -> Option<u64> {
+    fn mean_interval(&self, action: &Action) -> Option<u64> {
         match action {
             Action::Fault(_) => None,
             Action::Write => Some(self.options.write_every).filter(|_| self.phase != Phase::All),
             Action::Read => Some(self.options.read_every).filter(|_| self.phase != Phase::All),
             Action::Change => self.options.change_every.filter(|_| self.phase == Phase::Chaos),
             Action::Transfer => self.options.transfer_every.filter(|_| self.phase == Phase::Chaos),
-            Action::Look => Some(50_000),
+            Action::CheckPhase => Some(50_000),
         }
     }
 
     /// Starts a machine's process from the state on its disk.
     fn boot(&mut self, machine: MachineId) -> Verdict {
-        let home = self.homes[machine];
-        let first: Vec<u64> = match home.disk {
+        let slot = self.machines[machine];
+        let first: Vec<u64> = match slot.disk {
             0 if machine < self.options.voters => {
                 (0..self.options.voters).map(|machine| peer_id(machine, 0)).collect()
             }
@@ -341,7 +350,7 @@ impl RaftGroup {
         let disk = self.world.disk(machine);
         let found = match DiskLog::open(disk, &first) {
             Ok(found) => found,
-            Err(_) if disk.is_short() => {
+            Err(_) if disk.is_space_limited() => {
                 self.world.schedule(SECOND / 10, Action::Fault(Plan::Boot(machine)));
                 return Ok(());
             }
@@ -351,25 +360,29 @@ impl RaftGroup {
             }
         };
         let rng = self.world.fork_rng(machine);
-        let peer = peer_id(machine, home.disk);
-        let process = RaftNode::new(peer, &self.options, found, rng)
-            .map_err(|error| Violation::new("node restarts from its log", format!("{peer}: {error}")))?;
+        let peer = peer_id(machine, slot.disk);
+        let process = RaftNode::new(peer, &self.options, found, rng).map_err(|error| {
+            Violation::new("node restarts from its log", format!("{peer}: {error}"))
+        })?;
         self.world.start(machine, process, Input::Started);
         Ok(())
     }
 
     /// Marks the machine's peer as lost and gives the machine a new peer id.
     fn new_disk(&mut self, machine: MachineId) {
-        let home = &mut self.homes[machine];
-        self.lost.insert(peer_id(machine, home.disk));
-        *home = Home { disk: home.disk + 1, dead: home.dead, ..Home::default() };
+        let slot = &mut self.machines[machine];
+        self.lost.insert(peer_id(machine, slot.disk));
+        *slot = MachineState { disk: slot.disk + 1, dead: slot.dead, ..MachineState::default() };
     }
 
-    fn strike(&mut self, plan: Plan) {
+    fn run_nemesis(&mut self, plan: Plan) {
         let view = self.view();
         match self.nemesis.act(&mut self.world, &view, plan) {
-            Blow::Nothing | Blow::ApplierStalls(..) | Blow::GoesBack(_) | Blow::Copied(_) => {}
-            Blow::DiskLost(machine) => self.new_disk(machine),
+            FollowUp::Nothing
+            | FollowUp::ApplierStalls(..)
+            | FollowUp::RollBackDisk(_)
+            | FollowUp::CloneDisk(_) => {}
+            FollowUp::DiskLost(machine) => self.new_disk(machine),
         }
     }
 
@@ -385,24 +398,24 @@ impl RaftGroup {
 
     /// Picks the machine that a client contacts, usually one that believes it is the leader.
     /// Several may believe so, and the stale ones are the most likely to expose bugs.
-    fn ask(&mut self) -> MachineId {
-        if self.rng.chance(self.options.ask_leader) {
+    fn pick_target(&mut self) -> MachineId {
+        if self.rng.chance(self.options.leader_bias) {
             let leads = |&machine: &MachineId| {
-                self.homes[machine].leads_in.is_some() && self.world.process(machine).is_some()
+                self.machines[machine].leads_in.is_some() && self.world.process(machine).is_some()
             };
-            let leaders: Vec<MachineId> = (0..self.homes.len()).filter(leads).collect();
+            let leaders: Vec<MachineId> = (0..self.machines.len()).filter(leads).collect();
             if !leaders.is_empty() {
                 return *pick(&mut self.rng, &leaders);
             }
         }
-        index(&mut self.rng, self.homes.len())
+        index(&mut self.rng, self.machines.len())
     }
 
     fn write(&mut self) {
-        if self.nemesis.is_calm(self.world.now()) {
+        if self.nemesis.pauses_writes(self.world.now()) {
             return;
         }
-        let machine = self.ask();
+        let machine = self.pick_target();
         // A client cannot connect to a machine that is down. Clients also wait for responses, so
         // they do not overload a slow group.
         if self.world.process(machine).is_none_or(|process| BACKLOG_MAX < process.backlog()) {
@@ -414,24 +427,24 @@ impl RaftGroup {
             self.operations += 1;
             let key = self.rng.range(0..self.options.keys);
             let command = Command { key, value: self.operations };
-            self.judge.write_begins(command);
+            self.checkers.write_begins(command);
             commands.push((command, self.rng.range(0..=self.options.padding) as usize));
         }
         let delay = self.rng.range(10..1_000);
-        self.world.reach(delay, machine, Input::Request(Request::Write(commands)));
+        self.world.schedule_input(delay, machine, Input::Request(Request::Write(commands)));
     }
 
     fn read(&mut self) {
-        let machine = self.ask();
+        let machine = self.pick_target();
         if self.world.process(machine).is_none() {
             return;
         }
         self.operations += 1;
         let id = self.operations;
         let key = self.rng.range(0..self.options.keys);
-        self.judge.read_begins(id, key);
+        self.checkers.read_begins(id, key);
         let delay = self.rng.range(10..1_000);
-        self.world.reach(delay, machine, Input::Request(Request::Read { id, key }));
+        self.world.schedule_input(delay, machine, Input::Request(Request::Read { id, key }));
     }
 
     // Admin operations.
@@ -442,7 +455,7 @@ impl RaftGroup {
         let Some(process) = self.world.process(leader) else { return };
         // Skip a frozen leader. It would process the change later, when the change may no longer be
         // safe.
-        if self.world.rest(leader).is_some() {
+        if self.world.freeze_scope(leader).is_some() {
             return;
         }
         let conf = process.conf().clone();
@@ -452,18 +465,18 @@ impl RaftGroup {
             .map(|(_, process)| process.peer())
             .filter(|peer| !conf.contains(*peer) && !self.lost.contains(peer))
             .collect();
-        if let Some(change) = draw_change(&mut self.rng, &conf, &others, &self.lost) {
+        if let Some(change) = random_change(&mut self.rng, &conf, &others, &self.lost) {
             self.world.input(leader, Input::Request(Request::Change(change)));
         }
     }
 
     /// Occasionally wipes a machine whose peer was removed, so that it can rejoin as a new peer.
     fn retire(&mut self) {
-        let (_, conf) = self.judge.members();
-        let retired: Vec<MachineId> = (0..self.homes.len())
+        let (_, conf) = self.checkers.members();
+        let retired: Vec<MachineId> = (0..self.machines.len())
             .filter(|&machine| {
-                let home = &self.homes[machine];
-                home.was_member && !conf.contains(peer_id(machine, home.disk))
+                let slot = &self.machines[machine];
+                slot.was_member && !conf.contains(peer_id(machine, slot.disk))
             })
             .collect();
         if retired.is_empty() || self.rng.chance(0.7) || !self.is_settled() {
@@ -479,29 +492,29 @@ impl RaftGroup {
     }
 
     fn transfer(&mut self) {
-        let (_, conf) = self.judge.members();
+        let (_, conf) = self.checkers.members();
         let target = *pick(&mut self.rng, &conf.members());
-        let machine = self.ask();
+        let machine = self.pick_target();
         let request =
             if self.rng.chance(0.15) { Request::Campaign } else { Request::Transfer(target) };
         if let (Request::Transfer(_), Some(leader)) = (&request, self.leader()) {
-            self.nemesis.hands_over(&mut self.world, leader);
+            self.nemesis.on_transfer_leader(&mut self.world, leader);
         }
-        self.world.reach(100, machine, Input::Request(request));
+        self.world.schedule_input(100, machine, Input::Request(request));
     }
 
     /// Returns the running machine that claims leadership in the highest term.
     fn leader(&self) -> Option<MachineId> {
-        (0..self.homes.len())
+        (0..self.machines.len())
             .filter(|&machine| self.world.process(machine).is_some())
-            .max_by_key(|&machine| self.homes[machine].leads_in)
-            .filter(|&machine| self.homes[machine].leads_in.is_some())
+            .max_by_key(|&machine| self.machines[machine].leads_in)
+            .filter(|&machine| self.machines[machine].leads_in.is_some())
     }
 
     /// Returns true if any log may contain a conf change that no peer has applied yet.
     fn is_changing(&self) -> bool {
-        let (applied, _) = self.judge.members();
-        (0..self.homes.len()).any(|machine| match self.world.process(machine) {
+        let (applied, _) = self.checkers.members();
+        (0..self.machines.len()).any(|machine| match self.world.process(machine) {
             // Entries that the core has not written to the log yet may include a conf change.
             Some(process) => {
                 process.log().last_index() < process.status().last_index
@@ -517,26 +530,26 @@ impl RaftGroup {
     /// a removed peer or wipe a disk. Until then, some member may still count that peer towards its
     /// quorum.
     fn is_settled(&self) -> bool {
-        let (index, conf) = self.judge.members();
+        let (index, conf) = self.checkers.members();
         let knows = |peer: &u64| {
             let process = self.world.processes().find(|(_, process)| process.peer() == *peer);
             process.is_some_and(|(_, process)| {
-                process.conf() == conf && index <= self.judge.durable_commit(*peer)
+                process.conf() == conf && index <= self.checkers.durable_commit(*peer)
             })
         };
         conf.members().iter().all(knows) && !self.is_changing()
     }
 
     fn view(&self) -> View {
-        let (_, conf) = self.judge.members();
-        let wounded = conf.members().iter().any(|peer| self.lost.contains(peer));
-        let may_lose = !wounded && self.is_settled();
+        let (_, conf) = self.checkers.members();
+        let has_lost_member = conf.members().iter().any(|peer| self.lost.contains(peer));
+        let may_lose = !has_lost_member && self.is_settled();
         let survives = |&machine: &MachineId| {
-            may_lose && survives_loss(conf, peer_id(machine, self.homes[machine].disk))
+            may_lose && survives_loss(conf, peer_id(machine, self.machines[machine].disk))
         };
         View {
             leaders: self.leader().into_iter().collect(),
-            spare: (0..self.homes.len()).filter(survives).collect(),
+            spare: (0..self.machines.len()).filter(survives).collect(),
             schedulers: 0..0,
         }
     }
@@ -545,26 +558,26 @@ impl RaftGroup {
 
     fn heal_quorum(&mut self) -> Verdict {
         self.nemesis.end(&mut self.world, &self.swarm);
-        self.listen()?;
-        let (_, conf) = self.judge.members();
+        self.observe()?;
+        let (_, conf) = self.checkers.members();
         let conf = conf.clone();
         // While some peer may still use an older configuration, every peer is needed, including
         // removed ones.
         let is_settled = self.is_settled();
-        let core = draw_core(&mut self.rng, &conf, &self.lost, !is_settled);
-        for machine in 0..self.homes.len() {
-            let peer = peer_id(machine, self.homes[machine].disk);
-            let is_there = match conf.contains(peer) {
+        let core = random_quorum(&mut self.rng, &conf, &self.lost, !is_settled);
+        for machine in 0..self.machines.len() {
+            let peer = peer_id(machine, self.machines[machine].disk);
+            let is_reachable = match conf.contains(peer) {
                 true => core.contains(&peer),
                 false if !is_settled => true,
-                false => !self.disturbs(machine) && self.rng.chance(0.5),
+                false => !self.is_disruptive(machine) && self.rng.chance(0.5),
             };
-            if is_there {
+            if is_reachable {
                 if self.world.process(machine).is_none() {
                     self.boot(machine)?;
                 }
             } else if self.rng.chance(0.5) {
-                self.homes[machine].dead = true;
+                self.machines[machine].dead = true;
                 if self.world.process(machine).is_some() {
                     self.world.crash(machine);
                 }
@@ -579,11 +592,11 @@ impl RaftGroup {
 
     /// Shuts down removed peers that could disrupt the group. An admin must do this unless both
     /// pre-vote and check-quorum are enabled.
-    fn switch_off_disturbers(&mut self) {
-        for machine in 0..self.homes.len() {
+    fn stop_disruptive_peers(&mut self) {
+        for machine in 0..self.machines.len() {
             let is_on = self.world.process(machine).is_some();
-            if is_on && self.disturbs(machine) && self.is_settled() {
-                self.homes[machine].dead = true;
+            if is_on && self.is_disruptive(machine) && self.is_settled() {
+                self.machines[machine].dead = true;
                 self.world.crash(machine);
             }
         }
@@ -591,18 +604,18 @@ impl RaftGroup {
 
     /// Returns true if the machine hosts a removed peer that could disrupt elections because it may
     /// not know of its removal. Pre-vote and check-quorum together prevent such disruption.
-    fn disturbs(&self, machine: MachineId) -> bool {
+    fn is_disruptive(&self, machine: MachineId) -> bool {
         let core = &self.options.core;
-        let (_, conf) = self.judge.members();
-        let home = &self.homes[machine];
-        let is_removed = home.was_member && !conf.contains(peer_id(machine, home.disk));
+        let (_, conf) = self.checkers.members();
+        let slot = &self.machines[machine];
+        let is_removed = slot.was_member && !conf.contains(peer_id(machine, slot.disk));
         is_removed && !(core.pre_vote && core.check_quorum)
     }
 
     fn heal_all(&mut self) -> Verdict {
         self.world.network.heal();
-        for machine in 0..self.homes.len() {
-            self.homes[machine].dead = false;
+        for machine in 0..self.machines.len() {
+            self.machines[machine].dead = false;
             if self.world.process(machine).is_none() {
                 self.boot(machine)?;
             }
@@ -613,7 +626,7 @@ impl RaftGroup {
     }
 
     /// Advances to the next phase if the current one has reached its goal.
-    fn look(&mut self) -> Verdict {
+    fn check_phase(&mut self) -> Verdict {
         match self.phase {
             Phase::Quorum { written: true, read: true, .. } => self.heal_all(),
             Phase::All if self.are_equal()? => {
@@ -621,7 +634,7 @@ impl RaftGroup {
                 Ok(())
             }
             Phase::Quorum { .. } | Phase::All => {
-                self.switch_off_disturbers();
+                self.stop_disruptive_peers();
                 Ok(())
             }
             Phase::Chaos | Phase::Done => Ok(()),
@@ -631,8 +644,8 @@ impl RaftGroup {
     /// Returns true if all members have applied the entire log. Returns a violation if an
     /// up-to-date member has the wrong state.
     fn are_equal(&self) -> Result<bool, Violation> {
-        let (_, conf) = self.judge.members();
-        let last = self.judge.last_committed();
+        let (_, conf) = self.checkers.members();
+        let last = self.checkers.last_committed();
         for peer in conf.members().into_iter().filter(|peer| !self.lost.contains(peer)) {
             let process = self.world.processes().find(|(_, process)| process.peer() == peer);
             let Some((_, process)) = process else { return Ok(false) };
@@ -640,7 +653,7 @@ impl RaftGroup {
                 return Ok(false);
             }
             let state = process.state().fingerprint();
-            if self.judge.state(last) != Some(state) {
+            if self.checkers.state(last) != Some(state) {
                 let details = format!("state of peer {peer} differs at index {last}");
                 return Err(Violation::new("replicas converge", details));
             }

@@ -17,7 +17,7 @@ use types::{
     codec::{DecodeError, Reader, Writer},
 };
 
-use super::command::{FOUNDED, State};
+use super::command::{INITIAL_POSITION, State};
 use crate::world::Files;
 
 /// The log group that holds the entries and the hard state.
@@ -35,7 +35,7 @@ const OPTIONS: raft_log::Options = raft_log::Options {
 };
 
 /// The byte budget for log maintenance after each fsync.
-const HOUSEKEEPING: u64 = 16 << 10;
+const MAINTENANCE_BYTES: u64 = 16 << 10;
 
 /// A node's Raft log on disk, with an in-memory copy that serves reads.
 #[derive(Debug)]
@@ -63,19 +63,19 @@ impl DiskLog {
             DiskLog { memory: MemStorage::default(), log, writer, wanted: Cell::new(0) };
         let state = match found.log.state(CHECKPOINT) {
             Some(checkpoint) => found.restore(&checkpoint).map_err(|error| error.to_string())?,
-            None => found.begin(first_voters),
+            None => found.bootstrap(first_voters),
         };
         Ok((found, state))
     }
 
-    fn begin(&mut self, first_voters: &[u64]) -> State {
+    fn bootstrap(&mut self, first_voters: &[u64]) -> State {
         if first_voters.is_empty() {
             self.put_checkpoint(LogBatch::new(), &State::default(), &ConfState::default());
             return State::default();
         }
-        let (index, term) = FOUNDED;
+        let (index, term) = INITIAL_POSITION;
         let conf = ConfState::of_voters(first_voters.iter().copied());
-        let data = State::founding().encode();
+        let data = State::initial().encode();
         self.install(&Snapshot { meta: SnapshotMeta { index, term, conf }, data }, None)
     }
 
@@ -102,7 +102,8 @@ impl DiskLog {
             snapshot.expect("checkpoint index should be within the log");
         }
         memory.set_conf_state(meta.conf);
-        let hard_state = self.log.state(GROUP).expect("hard state should exist once there is a checkpoint");
+        let hard_state =
+            self.log.state(GROUP).expect("hard state should exist once there is a checkpoint");
         memory.set_hard_state(HardState::decode(&hard_state)?);
         Ok(state)
     }
@@ -116,10 +117,10 @@ impl DiskLog {
         }
         batch.append(GROUP, entries.iter().map(to_log).collect());
         self.memory.append_owned(entries);
-        self.hand_over(batch);
+        self.submit(batch);
     }
 
-    fn hand_over(&self, batch: LogBatch) {
+    fn submit(&self, batch: LogBatch) {
         match self.log.append(batch) {
             // The log rejects all writes after a failed fsync. The next call to `sync` reports the
             // failure.
@@ -131,7 +132,7 @@ impl DiskLog {
     /// Makes all appended data durable. Returns false if the disk has failed, in which case all
     /// later calls fail too.
     pub(crate) fn sync(&mut self) -> bool {
-        self.writer.sync().and_then(|_| self.writer.maintain(HOUSEKEEPING)).is_ok()
+        self.writer.sync().and_then(|_| self.writer.maintain(MAINTENANCE_BYTES)).is_ok()
     }
 
     /// Replaces the log and the checkpoint with a snapshot, and updates the hard state if one is
@@ -175,7 +176,7 @@ impl DiskLog {
         checkpoint.bytes(&state.encode());
         batch.put_state(GROUP, hard_state.encode());
         batch.put_state(CHECKPOINT, checkpoint.finish().into());
-        self.hand_over(batch);
+        self.submit(batch);
     }
 
     /// Makes `state` the snapshot that is sent to followers, if it is newer than the current one.

@@ -13,7 +13,7 @@ use crate::rng::{index, pick, shuffle};
 /// `others` are running peers that are not members, and `lost` are peers that will never return.
 /// While any member is lost, the change only removes or replaces that member. Removing a healthy
 /// member of a degraded group could cost it its quorum.
-pub(crate) fn draw_change(
+pub(crate) fn random_change(
     rng: &mut Rng,
     conf: &ConfState,
     others: &[u64],
@@ -72,7 +72,7 @@ pub(crate) fn survives_loss(conf: &ConfState, peer: u64) -> bool {
 
 /// Picks a random quorum of `conf` that excludes the peers in `lost`. Returns all surviving members
 /// while the configuration is changing, and occasionally at other times.
-pub(crate) fn draw_core(
+pub(crate) fn random_quorum(
     rng: &mut Rng,
     conf: &ConfState,
     lost: &BTreeSet<u64>,
@@ -94,13 +94,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_possible_and_every_kind_is_drawn() {
+    fn random_changes_are_valid_and_cover_both_kinds() {
         let mut rng = Rng::new(1);
         let mut conf = ConfState::of_voters([1, 2, 3]);
         conf.learners = vec![4];
         let (mut joint, mut single) = (0, 0);
         for _ in 0..500 {
-            let change = draw_change(&mut rng, &conf, &[5, 6], &BTreeSet::new());
+            let change = random_change(&mut rng, &conf, &[5, 6], &BTreeSet::new());
             let Some(change) = change else { continue };
             assert!(conf.after(&change).is_ok());
             if change.is_joint() { joint += 1 } else { single += 1 }
@@ -109,11 +109,11 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_member_is_removed_before_anything_else() {
+    fn lost_member_is_removed_first() {
         let mut rng = Rng::new(1);
         let conf = ConfState::of_voters([1, 2, 3]);
         for _ in 0..100 {
-            let change = draw_change(&mut rng, &conf, &[5], &BTreeSet::from([2])).unwrap();
+            let change = random_change(&mut rng, &conf, &[5], &BTreeSet::from([2])).unwrap();
             let after = conf.after(&change).unwrap();
             assert!([1, 3].iter().all(|peer| after.is_voter(*peer)));
             assert!(!after.voters.contains(&2));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn two_voters_do_not_survive_a_loss_and_learners_may_go() {
+    fn voter_loss_is_only_tolerated_with_three_voters() {
         let mut conf = ConfState::of_voters([1, 2]);
         conf.learners = vec![3];
         assert!(!survives_loss(&conf, 1) && survives_loss(&conf, 3));
@@ -129,11 +129,11 @@ mod tests {
     }
 
     #[test]
-    fn a_core_is_a_quorum_of_the_living() {
+    fn random_quorum_excludes_lost_peers() {
         let mut rng = Rng::new(1);
         let conf = ConfState::of_voters([1, 2, 3, 4, 5]);
         for _ in 0..100 {
-            let core = draw_core(&mut rng, &conf, &BTreeSet::from([1, 2]), false);
+            let core = random_quorum(&mut rng, &conf, &BTreeSet::from([1, 2]), false);
             assert!(core.len() >= 3 && core.iter().all(|peer| *peer > 2));
         }
     }

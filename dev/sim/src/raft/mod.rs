@@ -1,12 +1,12 @@
 //! Simulates a single Raft group with its nodes, clients, admin operations and checkers.
 
+mod checkers;
 mod command;
+mod events;
 mod group;
-mod judge;
 mod log;
 mod members;
 mod node;
 mod options;
-mod words;
 
 pub use group::RaftGroup;

@@ -17,16 +17,16 @@ use runtime::Rng;
 
 use super::{
     command::{Command, State},
+    events::{Input, Report, Request, describe_ready},
     group::Action,
     log::DiskLog,
     options::Options,
-    words::{Input, Report, Request, words},
 };
 use crate::{
-    checker::order::Numbers,
+    checker::order::PeerIndexes,
     counts::count,
     rng::{index, pick},
-    world::{Context, Files, MachineId, Node, Rest},
+    world::{Context, Files, FreezeScope, MachineId, Node},
 };
 
 /// The number of peer ids reserved for each disk generation. It must be at least the number of
@@ -55,7 +55,7 @@ impl raft::Rng for CoreRng {
 
 /// A Ready whose writes are not yet durable.
 #[derive(Debug)]
-struct Flight {
+struct PendingReady {
     number: u64,
     /// The fsync that makes this Ready durable. If there is none, it is durable as soon as the
     /// previous Ready is.
@@ -93,11 +93,11 @@ pub(crate) struct RaftNode {
     next_tick: Option<u64>,
     log_limit: u64,
     apply_lag: u64,
-    flights_max: usize,
+    pending_readies_max: usize,
     snapshot_delay: u64,
     /// The indexes recovered at startup, kept for the `Started` report.
-    found: Numbers,
-    flights: VecDeque<Flight>,
+    found: PeerIndexes,
+    pending_readies: VecDeque<PendingReady>,
     /// The last locally durable log index.
     durable_last: u64,
     /// Pending fsyncs, each with its sequence number and the hard state that it makes durable.
@@ -117,7 +117,7 @@ pub(crate) struct RaftNode {
     installing: Option<u64>,
     proposals: BTreeMap<u64, Vec<Waiting>>,
     /// When the last message from each peer arrived, by this machine's clock.
-    heard: BTreeMap<u64, u64>,
+    last_message_at: BTreeMap<u64, u64>,
     /// Pending read index requests, mapping each read id to its register.
     reads: BTreeMap<u64, u64>,
     /// Reads that wait for their read index to be applied, as (index, id, register).
@@ -137,7 +137,7 @@ impl RaftNode {
         mut rng: Rng,
     ) -> Result<RaftNode, raft::Error> {
         let (hard_state, conf) = log.initial_state()?;
-        let numbers = Numbers {
+        let indexes = PeerIndexes {
             term: hard_state.term,
             vote: hard_state.vote,
             truncated: log.first_index() - 1,
@@ -161,11 +161,11 @@ impl RaftNode {
             // Vary the apply lag between nodes, so that they learn of conf changes at different
             // times.
             apply_lag: options.apply_lag * pick(&mut rng, &[0, 1, 1, 8]),
-            flights_max: options.flights,
+            pending_readies_max: options.pending_readies_max,
             snapshot_delay: options.snapshot_delay,
-            found: numbers,
-            flights: VecDeque::new(),
-            durable_last: numbers.last,
+            found: indexes,
+            pending_readies: VecDeque::new(),
+            durable_last: indexes.last,
             syncs: VecDeque::new(),
             last_sync: 0,
             disk_busy_until: 0,
@@ -177,7 +177,7 @@ impl RaftNode {
             snapshot_timer: false,
             installing: None,
             proposals: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            last_message_at: BTreeMap::new(),
             reads: BTreeMap::new(),
             reads_at: Vec::new(),
             is_dirty: false,
@@ -231,7 +231,7 @@ impl RaftNode {
 
     fn start(&mut self, context: &mut Context<'_, RaftNode>) {
         let (peer, fingerprint) = (self.peer, self.state.fingerprint());
-        report(context, Report::Started { peer, numbers: self.found, fingerprint });
+        report(context, Report::Started { peer, indexes: self.found, fingerprint });
         // Fire the first tick at a random point in the first interval.
         let first = context.rng.range(1..=self.tick);
         self.next_tick = Some(context.monotonic() + first);
@@ -243,7 +243,7 @@ impl RaftNode {
             return; // The message is for an earlier peer on this machine.
         }
         context.line(|| format!("{} <- {} {:?}", message.to, message.from, message));
-        self.heard.insert(message.from, context.monotonic());
+        self.last_message_at.insert(message.from, context.monotonic());
         match self.core.step(message) {
             Ok(()) | Err(raft::Error::UnknownPeer { .. }) => {}
             Err(error) => {
@@ -260,7 +260,7 @@ impl RaftNode {
                 Ok(()) => {
                     self.reads.insert(id, key);
                 }
-                Err(_) => report(context, Report::ReadRefused { id }),
+                Err(_) => report(context, Report::ReadRejected { id }),
             },
             // Rejections of admin requests are expected and ignored.
             Request::Change(change) => {
@@ -284,9 +284,10 @@ impl RaftNode {
             _ => self.core.propose_batch(data).map(|(range, term)| (range.start, term)),
         };
         if taken == Err(ProposeError::TransferInProgress)
-            && self.waits_for_the_silent(context.monotonic())
+            && self.is_transfer_stuck(context.monotonic())
         {
-            let error = "leader rejects writes during a transfer to an unresponsive peer".to_owned();
+            let error =
+                "leader rejects writes during a transfer to an unresponsive peer".to_owned();
             report(context, Report::Broken { peer: self.peer, error });
         }
         for (offset, (command, _)) in (0..).zip(commands) {
@@ -295,18 +296,18 @@ impl RaftNode {
                 Ok((first, term)) => {
                     self.proposals.entry(first + offset).or_default().push(Waiting { term, value });
                 }
-                Err(_) => report(context, Report::Refused { value }),
+                Err(_) => report(context, Report::Rejected { value }),
             }
         }
     }
 
     /// Returns true if this leader only rejects writes because of a leader transfer, and the
     /// transferee has been unresponsive for so long that the transfer should have been aborted.
-    fn waits_for_the_silent(&self, now: u64) -> bool {
+    fn is_transfer_stuck(&self, now: u64) -> bool {
         let raft::Status { transferee, conf, .. } = self.core.status();
-        let heard = self.heard.get(&transferee).copied().unwrap_or(0);
+        let last_message_at = self.last_message_at.get(&transferee).copied().unwrap_or(0);
         transferee != 0
-            && heard + self.transfer_max < now
+            && last_message_at + self.transfer_max < now
             && conf.is_voter(self.peer)
             && !has_change(self.log(), self.state.applied)
     }
@@ -315,32 +316,33 @@ impl RaftNode {
     fn synced(&mut self, context: &mut Context<'_, RaftNode>) {
         let (sync, hard_state) = self.syncs.pop_front().expect("an fsync should be pending");
         let HardState { term, vote, commit: committed } = hard_state;
-        let numbers = Numbers { term, vote, truncated: 0, applied: 0, committed, last: 0 };
-        report(context, Report::Durable { peer: self.peer, numbers });
-        let is_durable = |flight: &Flight| flight.sync.is_none_or(|number| number <= sync);
-        while self.flights.front().is_some_and(is_durable) {
-            self.land(context);
+        let indexes = PeerIndexes { term, vote, truncated: 0, applied: 0, committed, last: 0 };
+        report(context, Report::Durable { peer: self.peer, indexes });
+        let is_durable = |pending: &PendingReady| pending.sync.is_none_or(|number| number <= sync);
+        while self.pending_readies.front().is_some_and(is_durable) {
+            self.on_persisted(context);
         }
     }
 
     /// Completes the oldest pending Ready, which is now durable.
-    fn land(&mut self, context: &mut Context<'_, RaftNode>) {
-        let flight = self.flights.pop_front().expect("a Ready should be pending");
-        if flight.sync.is_some() {
-            let replaced = self.flights.iter().filter_map(|later| later.entries.0).min();
-            let (_, last) = flight.entries;
+    fn on_persisted(&mut self, context: &mut Context<'_, RaftNode>) {
+        let pending = self.pending_readies.pop_front().expect("a Ready should be pending");
+        if pending.sync.is_some() {
+            let replaced = self.pending_readies.iter().filter_map(|later| later.entries.0).min();
+            let (_, last) = pending.entries;
             self.durable_last = replaced.map_or(last, |first| last.min(first - 1));
         }
-        self.core.persisted(flight.number);
-        context.line(|| format!("{} persisted {}", self.peer, flight.number));
-        for message in flight.messages {
+        self.core.persisted(pending.number);
+        context.line(|| format!("{} persisted {}", self.peer, pending.number));
+        for message in pending.messages {
             self.send(&message, context);
         }
-        if let Some(snapshot) = flight.snapshot
-            && self.installing == Some(flight.number)
+        if let Some(snapshot) = pending.snapshot
+            && self.installing == Some(pending.number)
         {
             self.installing = None;
-            self.state = State::decode(&snapshot.data).expect("snapshot should decode as it did on install");
+            self.state =
+                State::decode(&snapshot.data).expect("snapshot should decode as it did on install");
             self.conf = snapshot.meta.conf;
             count("snapshots_installed");
             let (peer, index) = (self.peer, self.state.applied);
@@ -348,7 +350,7 @@ impl RaftNode {
             report(context, Report::Restored { peer, index, fingerprint });
             report(context, Report::Members { index, conf: self.conf.clone() });
             self.core.applied(index);
-            self.answer_reads(context);
+            self.complete_reads(context);
         }
         self.is_dirty = true;
     }
@@ -357,11 +359,11 @@ impl RaftNode {
     /// maintains the log.
     fn work(&mut self, context: &mut Context<'_, RaftNode>) {
         let mut readies = 0;
-        while self.core.has_ready() && self.flights.len() < self.flights_max {
+        while self.core.has_ready() && self.pending_readies.len() < self.pending_readies_max {
             readies += 1;
             assert!(readies < READIES_MAX, "core produced an endless stream of Readies");
             let ready = self.core.ready();
-            self.carry_out(ready, context);
+            self.process_ready(ready, context);
             self.is_dirty = true;
         }
         if self.apply_lag == 0 {
@@ -375,12 +377,12 @@ impl RaftNode {
         // report.
         if self.is_dirty && self.installing.is_none() {
             self.is_dirty = false;
-            report(context, Report::Numbers { peer: self.peer, numbers: self.numbers() });
+            report(context, Report::Indexes { peer: self.peer, indexes: self.indexes() });
         }
     }
 
-    fn carry_out(&mut self, ready: Ready, context: &mut Context<'_, RaftNode>) {
-        context.line(|| format!("{} ready {}", self.peer, words(&ready)));
+    fn process_ready(&mut self, ready: Ready, context: &mut Context<'_, RaftNode>) {
+        context.line(|| format!("{} ready {}", self.peer, describe_ready(&ready)));
         let peer = self.peer;
         let term = ready.hard_state.map(|hard_state| hard_state.term);
         self.persist(&ready, context);
@@ -398,7 +400,8 @@ impl RaftNode {
         let known_in = self.core.storage().hard_state().term;
         for entry in ready.committed {
             if self.durable_last < entry.index {
-                let error = format!("entry {} was released for apply before it was durable", entry.index);
+                let error =
+                    format!("entry {} was released for apply before it was durable", entry.index);
                 report(context, Report::Broken { peer, error });
             }
             report(context, Report::Committed { peer, known_in, entry: entry.clone() });
@@ -409,12 +412,12 @@ impl RaftNode {
                 self.reads_at.push((read.index, read.context, key));
             }
         }
-        for id in ready.reads_refused {
+        for id in ready.reads_rejected {
             if self.reads.remove(&id).is_some() {
-                report(context, Report::ReadRefused { id });
+                report(context, Report::ReadRejected { id });
             }
         }
-        self.answer_reads(context);
+        self.complete_reads(context);
     }
 
     /// Writes a Ready to the log, and holds back the messages that must wait until it is durable.
@@ -435,15 +438,15 @@ impl RaftNode {
         if let Some(first) = first {
             self.durable_last = self.durable_last.min(first - 1);
         }
-        self.flights.push_back(Flight {
+        self.pending_readies.push_back(PendingReady {
             entries: (first, self.log().last_index()),
             number: ready.number,
             sync,
             messages: ready.messages_after_persist.clone(),
             snapshot: ready.snapshot.clone(),
         });
-        while self.flights.front().is_some_and(|flight| flight.sync.is_none()) {
-            self.land(context);
+        while self.pending_readies.front().is_some_and(|pending| pending.sync.is_none()) {
+            self.on_persisted(context);
         }
     }
 
@@ -483,11 +486,11 @@ impl RaftNode {
     }
 
     /// Applies up to `limit` committed entries.
-    fn apply(&mut self, most: usize, context: &mut Context<'_, RaftNode>) {
+    fn apply(&mut self, limit: usize, context: &mut Context<'_, RaftNode>) {
         if self.installing.is_some() {
             return;
         }
-        let count = most.min(self.to_apply.len());
+        let count = limit.min(self.to_apply.len());
         if count == 0 {
             return;
         }
@@ -496,14 +499,15 @@ impl RaftNode {
         }
         self.core.applied(self.state.applied);
         self.is_dirty = true;
-        self.answer_reads(context);
+        self.complete_reads(context);
     }
 
     fn apply_entry(&mut self, entry: &Entry, context: &mut Context<'_, RaftNode>) {
         self.state.apply(entry);
         let index = entry.index;
         if entry.kind == EntryKind::ConfChange {
-            let change = ConfChange::decode(&entry.data).expect("committed conf change should decode");
+            let change =
+                ConfChange::decode(&entry.data).expect("committed conf change should decode");
             self.conf = self.core.apply_conf_change(&change);
             count("conf_changes_applied");
             context.line(|| format!("{} configuration at {index}: {:?}", self.peer, self.conf));
@@ -513,10 +517,11 @@ impl RaftNode {
         report(context, Report::Applied { peer, index, fingerprint });
         let command = Command::of(entry);
         for Waiting { term, value } in self.proposals.remove(&index).unwrap_or_default() {
-            let is_it = term == entry.term && command.is_some_and(|command| command.value == value);
+            let is_match =
+                term == entry.term && command.is_some_and(|command| command.value == value);
             report(
                 context,
-                match is_it {
+                match is_match {
                     true => Report::Written { value, index },
                     false => Report::Lost { value, index },
                 },
@@ -524,7 +529,7 @@ impl RaftNode {
         }
     }
 
-    fn answer_reads(&mut self, context: &mut Context<'_, RaftNode>) {
+    fn complete_reads(&mut self, context: &mut Context<'_, RaftNode>) {
         if self.installing.is_some() {
             return;
         }
@@ -561,9 +566,9 @@ impl RaftNode {
         }
     }
 
-    fn numbers(&self) -> Numbers {
+    fn indexes(&self) -> PeerIndexes {
         let status = self.core.status();
-        Numbers {
+        PeerIndexes {
             term: status.term,
             vote: status.vote,
             truncated: self.core.storage().first_index() - 1,
@@ -579,7 +584,7 @@ impl Node for RaftNode {
     type Message = Message;
     type Disk = Files;
     /// Reports that the scenario has not processed yet.
-    type Outside = Vec<(MachineId, Report)>;
+    type Harness = Vec<(MachineId, Report)>;
     type Action = Action;
 
     fn handle(&mut self, input: Input, context: &mut Context<'_, RaftNode>) {
@@ -590,8 +595,8 @@ impl Node for RaftNode {
             Input::Timer(APPLY) => {
                 self.apply_timer = false;
                 // Apply in random batches that are large enough to keep up with any load.
-                let most = 1 + index(context.rng, 64 + 2 * self.to_apply.len());
-                self.apply(most, context);
+                let limit = 1 + index(context.rng, 64 + 2 * self.to_apply.len());
+                self.apply(limit, context);
             }
             Input::Timer(_) => {
                 self.snapshot_timer = false;
@@ -612,9 +617,9 @@ impl Node for RaftNode {
     }
 
     /// Completes fsyncs while the process is frozen, because the disk keeps working.
-    fn asleep(
+    fn handle_frozen(
         &mut self,
-        _rest: Rest,
+        _scope: FreezeScope,
         input: Input,
         _context: &mut Context<'_, RaftNode>,
     ) -> Option<Input> {
@@ -633,5 +638,5 @@ pub(crate) fn has_change(log: &DiskLog, applied: u64) -> bool {
 }
 
 fn report(context: &mut Context<'_, RaftNode>, report: Report) {
-    context.outside.push((context.machine(), report));
+    context.harness.push((context.machine(), report));
 }

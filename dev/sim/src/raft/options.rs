@@ -25,7 +25,7 @@ pub(crate) struct Options {
     /// The delay between committing and applying an entry, in microseconds. 0 applies immediately.
     pub(crate) apply_lag: u64,
     /// The maximum number of unpersisted Readies.
-    pub(crate) flights: usize,
+    pub(crate) pending_readies_max: usize,
     /// The time it takes to build a snapshot, in microseconds.
     pub(crate) snapshot_delay: u64,
     /// The mean interval between client writes, in microseconds.
@@ -37,7 +37,7 @@ pub(crate) struct Options {
     /// The mean interval between leader transfers, in microseconds. `None` disables them.
     pub(crate) transfer_every: Option<u64>,
     /// The probability that a client contacts a leader rather than a random machine.
-    pub(crate) ask_leader: f64,
+    pub(crate) leader_bias: f64,
     /// The number of registers.
     pub(crate) keys: u64,
     /// The maximum number of writes in one proposal batch.
@@ -48,7 +48,7 @@ pub(crate) struct Options {
 
 impl Options {
     /// Samples the options for `seed`.
-    pub(crate) fn draw(seed: Seed, swarm: &Swarm) -> Options {
+    pub(crate) fn sample(seed: Seed, swarm: &Swarm) -> Options {
         let rng = &mut seed.stream("options");
         let tick = log_uniform(rng, 10_000.0, 80_000.0) as u64;
         let core = core(rng, swarm);
@@ -63,7 +63,7 @@ impl Options {
             voters,
             log_limit: log_uniform(rng, 3.0, 300.0) as u64,
             apply_lag: if rng.chance(0.5) { log_uniform(rng, 100.0, 300_000.0) as u64 } else { 0 },
-            flights: *pick(rng, &[1, 2, 4, 16]),
+            pending_readies_max: *pick(rng, &[1, 2, 4, 16]),
             snapshot_delay: log_uniform(rng, 10.0, 100_000.0) as u64,
             write_every: log_uniform(rng, 5_000.0, 300_000.0) as u64,
             read_every: log_uniform(rng, 5_000.0, 300_000.0) as u64,
@@ -73,7 +73,7 @@ impl Options {
             transfer_every: rng
                 .chance(0.5)
                 .then(|| (log_uniform(rng, 0.2, 5.0) * SECOND as f64) as u64),
-            ask_leader: *pick(rng, &[0.3, 0.8, 0.95]),
+            leader_bias: *pick(rng, &[0.3, 0.8, 0.95]),
             keys: *pick(rng, &[1, 3, 10]),
             batch: *pick(rng, &[1, 1, 8]),
             padding: *pick(rng, &[0, 50, 500]),
@@ -106,9 +106,10 @@ fn core(rng: &mut Rng, swarm: &Swarm) -> Config {
     core.pre_vote = rng.chance(0.75);
     core.check_quorum = rng.chance(0.8);
     if core.check_quorum && rng.chance(0.6) {
-        let most = core.election_ticks - 1;
+        let max_ticks = core.election_ticks - 1;
         // Favour the longest lease, because it has the smallest safety margin.
-        let ticks = if rng.chance(0.6) { most } else { rng.range(1..=u64::from(most)) as u32 };
+        let ticks =
+            if rng.chance(0.6) { max_ticks } else { rng.range(1..=u64::from(max_ticks)) as u32 };
         core.read_mode = ReadMode::Lease { ticks, drift_percent: swarm.drift_percent };
     }
     core.max_message_bytes = *pick(rng, &[0, 100, 1_000, 1 << 20]);
@@ -130,11 +131,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_seed_gets_settings_that_are_valid() {
+    fn sampled_options_are_valid() {
         let mut leases = 0;
         for seed in 0..500 {
-            let swarm = Swarm::draw(Seed(seed), None, &[]);
-            let options = Options::draw(Seed(seed), &swarm);
+            let swarm = Swarm::sample(Seed(seed), None, &[]);
+            let options = Options::sample(Seed(seed), &swarm);
             options.core.validate().unwrap();
             assert!((1..=swarm.machines).contains(&options.voters));
             leases += u32::from(options.core.read_mode != ReadMode::Index);

@@ -16,8 +16,8 @@ use types::{Bytes, KeyRange, Peer, PeerRole, Region, RegionError, StoreId};
 use super::{
     Action,
     command::{Command, value_of},
+    harness::Outcome,
     options::Options,
-    outside::Fate,
     world::World,
 };
 use crate::{
@@ -42,11 +42,11 @@ struct Route {
 struct Pending {
     thread: usize,
     region: Region,
-    what: What,
+    op: PendingOp,
 }
 
 #[derive(Clone, Debug)]
-enum What {
+enum PendingOp {
     Write {
         key: usize,
         operation: Operation,
@@ -82,7 +82,7 @@ pub(super) struct Clients {
     threads: Vec<Thread>,
     pending: BTreeMap<Token, Pending>,
     last_value: u64,
-    last_moment: u64,
+    logical_clock: u64,
     /// Keys that the liveness check still needs, each with whether it has been written and read.
     todo: BTreeMap<usize, (bool, bool)>,
     stops: bool,
@@ -105,7 +105,7 @@ impl Clients {
             threads: (0..options.threads).map(|_| Thread::default()).collect(),
             pending: BTreeMap::new(),
             last_value: 0,
-            last_moment: 0,
+            logical_clock: 0,
             todo: BTreeMap::new(),
             stops: false,
         }
@@ -116,15 +116,15 @@ impl Clients {
     }
 
     /// Returns a unique, increasing logical time for the history.
-    fn moment(&mut self) -> u64 {
-        self.last_moment += 1;
-        self.last_moment
+    fn next_time(&mut self) -> u64 {
+        self.logical_clock += 1;
+        self.logical_clock
     }
 
     /// Starts all clients.
     pub(super) fn begin(&mut self, world: &mut World) {
         for thread in 0..self.threads.len() {
-            self.later(world, thread);
+            self.schedule_next(world, thread);
         }
     }
 
@@ -134,7 +134,7 @@ impl Clients {
     }
 
     /// Requires each of `keys` to be written and read at least once from now on.
-    pub(super) fn demand(&mut self, keys: impl Iterator<Item = usize>) {
+    pub(super) fn require_keys(&mut self, keys: impl Iterator<Item = usize>) {
         self.todo = keys.map(|key| (key, (false, false))).collect();
     }
 
@@ -148,7 +148,7 @@ impl Clients {
         self.todo.iter().next().map(|(key, done)| (self.names[*key].clone(), *done))
     }
 
-    fn later(&mut self, world: &mut World, thread: usize) {
+    fn schedule_next(&mut self, world: &mut World, thread: usize) {
         let mean = if self.todo.is_empty() { self.options.think } else { 2_000 };
         let delay = exponential(&mut self.rng, mean) + 1;
         world.schedule(delay, Action::Client(thread));
@@ -171,16 +171,17 @@ impl Clients {
             (_, false) => {
                 self.threads[thread].scan = None;
                 let at = index(&mut self.rng, self.todo.len());
-                let (key, (written, _)) = self.todo.iter().nth(at).expect("index should be within the required keys");
+                let (key, (written, _)) =
+                    self.todo.iter().nth(at).expect("index should be within the required keys");
                 (*key, *written)
             }
         };
         let Some(name) = self.names.get(key).cloned() else {
             self.threads[thread].scan = None;
-            return self.later(world, thread);
+            return self.schedule_next(world, thread);
         };
         let Some(route) = self.route(world, thread, &name) else {
-            return self.later(world, thread);
+            return self.schedule_next(world, thread);
         };
         if wants_read {
             self.read(world, thread, key, route);
@@ -232,7 +233,7 @@ impl Clients {
         self.last_value += 1;
         let value = self.last_value;
         let last = Some(self.last[key]).filter(|value| *value > 0);
-        let (does, command) = match self.rng.range(0..10) {
+        let (action, command) = match self.rng.range(0..10) {
             0 | 1 => (Does::Delete, Command::Delete),
             2..5 => {
                 let expected = if self.rng.chance(0.8) { last } else { None };
@@ -241,8 +242,8 @@ impl Clients {
             }
             _ => (Does::Put(value), Command::Put(value)),
         };
-        let begin = self.moment();
-        let operation = self.histories[key].begin(does, begin);
+        let begin = self.next_time();
+        let operation = self.histories[key].begin(action, begin);
         let name = self.names[key].clone();
         let command = command.encode(&name);
         let kind = RequestKind::Write {
@@ -253,7 +254,7 @@ impl Clients {
             is_urgent: false,
         };
         let region = route.region.clone();
-        let pending = Pending { thread, region, what: What::Write { key, operation } };
+        let pending = Pending { thread, region, op: PendingOp::Write { key, operation } };
         self.send(world, route, kind, None, pending);
     }
 
@@ -273,15 +274,15 @@ impl Clients {
                 KeyRange::new(first, end)
             }
         };
-        let begin = self.moment();
+        let begin = self.next_time();
         let last = self.names.partition_point(|name| range.end.is_empty() || *name < range.end);
         let keys: Vec<(usize, Operation)> =
             (key..last).map(|key| (key, self.histories[key].begin(Does::Read, begin))).collect();
         let replica_read = self.rng.chance(self.options.follower_reads);
         let region = route.region.clone();
         let end = range.end.clone();
-        let what = What::Read { keys, end, by_follower: replica_read };
-        let pending = Pending { thread, region, what };
+        let op = PendingOp::Read { keys, end, by_follower: replica_read };
+        let pending = Pending { thread, region, op };
         let kind = RequestKind::Read { replica_read };
         self.send(world, route, kind, Some(range), pending);
     }
@@ -295,12 +296,12 @@ impl Clients {
         pending: Pending,
     ) {
         let thread = pending.thread;
-        let token = world.outside.token();
+        let token = world.harness.token();
         let asks_follower = matches!(kind, RequestKind::Read { replica_read: true });
-        let anybody = self.rng.chance(0.04) || asks_follower;
+        let any_peer = self.rng.chance(0.04) || asks_follower;
         let members: Vec<StoreId> = route.region.peers.iter().map(|peer| peer.store_id).collect();
         let store = match route.leader {
-            Some(leader) if !anybody => leader.store_id,
+            Some(leader) if !any_peer => leader.store_id,
             _ => *pick(&mut self.rng, &members),
         };
         let region = &route.region;
@@ -312,12 +313,12 @@ impl Clients {
         if self.rng.chance(0.01) {
             delay *= 100;
         }
-        world.schedule(self.options.patience, Action::Patience(thread, token));
+        world.schedule(self.options.client_timeout, Action::Timeout(thread, token));
         world.request(delay, store, request, wanted);
     }
 
     /// Handles a request timeout. The client drops the cached route and moves on.
-    pub(super) fn gives_up(&mut self, world: &mut World, thread: usize, token: Token) {
+    pub(super) fn on_timeout(&mut self, world: &mut World, thread: usize, token: Token) {
         let client = &mut self.threads[thread];
         if client.waits_for == Some(token) {
             client.waits_for = None;
@@ -326,46 +327,46 @@ impl Clients {
                 let old = client.routes.remove(&pending.region.range.start);
                 client.retire(old);
             }
-            self.later(world, thread);
+            self.schedule_next(world, thread);
         }
     }
 
     /// Handles a response.
-    pub(super) fn hears(&mut self, world: &mut World, token: Token, fate: &Fate) {
+    pub(super) fn on_response(&mut self, world: &mut World, token: Token, outcome: &Outcome) {
         let Some(pending) = self.pending.remove(&token) else { return };
-        let end = self.moment();
+        let end = self.next_time();
         let thread = pending.thread;
-        self.notes(world, &pending, fate, end);
-        if let Fate::Error(error) = fate {
-            self.learns_from(thread, &pending.region, error);
+        self.record(world, &pending, outcome, end);
+        if let Outcome::Error(error) = outcome {
+            self.on_region_error(thread, &pending.region, error);
         }
         let client = &mut self.threads[thread];
-        if matches!(fate, Fate::Unheard) {
+        if matches!(outcome, Outcome::Undelivered) {
             // The store was unreachable, so fetch the route from the scheduler again.
             let old = client.routes.remove(&pending.region.range.start);
             client.retire(old);
         }
         if client.waits_for == Some(token) {
             client.waits_for = None;
-            if let What::Read { end, .. } = pending.what
+            if let PendingOp::Read { end, .. } = pending.op
                 && let Some(scan) = &mut client.scan
             {
-                match fate {
-                    Fate::Read(_) if end != scan.end && !end.is_empty() => scan.start = end,
-                    Fate::Read(_) | Fate::Unheard => client.scan = None,
+                match outcome {
+                    Outcome::Read(_) if end != scan.end && !end.is_empty() => scan.start = end,
+                    Outcome::Read(_) | Outcome::Undelivered => client.scan = None,
                     _ => {}
                 }
             }
-            self.later(world, thread);
+            self.schedule_next(world, thread);
         }
     }
 
     /// Records a response in the histories of its keys.
-    fn notes(&mut self, world: &mut World, pending: &Pending, fate: &Fate, end: u64) {
-        match (&pending.what, fate) {
-            (What::Write { key, operation }, Fate::Written(before)) => {
+    fn record(&mut self, world: &mut World, pending: &Pending, outcome: &Outcome, end: u64) {
+        match (&pending.op, outcome) {
+            (PendingOp::Write { key, operation }, Outcome::Written(before)) => {
                 let before = Some(*before).filter(|value| *value > 0);
-                self.histories[*key].answered(*operation, end, Seen::Was(before));
+                self.histories[*key].completed(*operation, end, Seen::Was(before));
                 count("writes_acknowledged");
                 self.serve(*key, |done| done.0 = true);
                 if let Some(value) = before {
@@ -377,42 +378,42 @@ impl Clients {
                     self.last[*key] = self.last_value;
                 }
             }
-            (What::Write { .. }, Fate::Error(RegionError::Undetermined { .. })) => {
+            (PendingOp::Write { .. }, Outcome::Error(RegionError::Undetermined { .. })) => {
                 count("writes_undetermined");
             }
-            (What::Write { key, operation }, Fate::Error(_) | Fate::Unheard) => {
-                self.histories[*key].refused(*operation);
+            (PendingOp::Write { key, operation }, Outcome::Error(_) | Outcome::Undelivered) => {
+                self.histories[*key].rejected(*operation);
                 count("requests_refused");
             }
-            (What::Read { keys, by_follower, .. }, Fate::Read(pairs)) => {
+            (PendingOp::Read { keys, by_follower, .. }, Outcome::Read(pairs)) => {
                 let mut found = pairs.iter().peekable();
                 for (key, operation) in keys {
                     let name = &self.names[*key];
                     let value =
                         found.next_if(|(at, _)| at == name).map(|(_, value)| value_of(value));
-                    self.histories[*key].answered(*operation, end, Seen::Was(value));
+                    self.histories[*key].completed(*operation, end, Seen::Was(value));
                     self.last[*key] = value.unwrap_or(0);
                     self.serve(*key, |done| done.1 = true);
                 }
                 if let Some((key, _)) = found.next() {
-                    world.outside.judge.fails("scans return only client keys", format!("{key:?}"));
+                    world.harness.checker.fail("scans return only client keys", format!("{key:?}"));
                 }
                 count("reads_answered");
                 count_all("scans", u64::from(keys.len() > 1));
                 count_all("reads_by_followers", u64::from(*by_follower));
             }
-            (What::Read { keys, .. }, Fate::Error(_) | Fate::Unheard) => {
+            (PendingOp::Read { keys, .. }, Outcome::Error(_) | Outcome::Undelivered) => {
                 for (key, operation) in keys {
-                    self.histories[*key].refused(*operation);
+                    self.histories[*key].rejected(*operation);
                 }
                 count("requests_refused");
             }
-            (What::Read { .. }, Fate::Written(_) | Fate::Done(_))
-            | (What::Write { .. }, Fate::Read(_) | Fate::Done(_)) => {
+            (PendingOp::Read { .. }, Outcome::Written(_) | Outcome::Done(_))
+            | (PendingOp::Write { .. }, Outcome::Read(_) | Outcome::Done(_)) => {
                 world
-                    .outside
-                    .judge
-                    .fails("response matches request", format!("{pending:?}: {fate:?}"));
+                    .harness
+                    .checker
+                    .fail("response matches request", format!("{pending:?}: {outcome:?}"));
             }
         }
     }
@@ -427,7 +428,7 @@ impl Clients {
     }
 
     /// Updates the client's region cache based on a region error.
-    fn learns_from(&mut self, thread: usize, region: &Region, error: &RegionError) {
+    fn on_region_error(&mut self, thread: usize, region: &Region, error: &RegionError) {
         let start = &region.range.start;
         match error {
             RegionError::NotLeader { leader, .. } => {
@@ -469,18 +470,18 @@ impl Clients {
     }
 
     /// Appends a final read of each key's stored value to its history, then checks all histories.
-    pub(super) fn finish(&mut self, held: &BTreeMap<Bytes, Bytes>) -> Verdict {
+    pub(super) fn finish(&mut self, stored: &BTreeMap<Bytes, Bytes>) -> Verdict {
         for key in 0..self.names.len() {
-            let (begin, end) = (self.moment(), self.moment());
-            let value = held.get(&self.names[key]).map(|bytes| value_of(bytes));
+            let (begin, end) = (self.next_time(), self.next_time());
+            let value = stored.get(&self.names[key]).map(|bytes| value_of(bytes));
             let last = self.histories[key].begin(Does::Read, begin);
-            self.histories[key].answered(last, end, Seen::Was(value));
+            self.histories[key].completed(last, end, Seen::Was(value));
         }
-        self.judge()
+        self.check_histories()
     }
 
     /// Checks that the history of every key is linearizable.
-    pub(super) fn judge(&self) -> Verdict {
+    pub(super) fn check_histories(&self) -> Verdict {
         for (key, history) in self.histories.iter().enumerate() {
             history.check().map_err(|violation| {
                 let details = format!("{}: {}", self.names[key].escape_ascii(), violation.details);

@@ -1,7 +1,7 @@
 //! The write commands of non-transactional clients, and the state machine that applies them.
 
-use raftstore::{Machine, apply::Changes};
-use storage::Entries;
+use raftstore::{StateMachine, apply::Changes};
+use storage::EntryApplier;
 use types::{
     Bytes, Cf, Modify, TimeStamp,
     codec::{Reader, Writer},
@@ -51,22 +51,22 @@ pub(super) struct Kv {
     /// The number of filler bytes in each value.
     pub(super) padding: usize,
     /// Applies transactional entries.
-    pub(super) entries: Entries,
+    pub(super) entries: EntryApplier,
     pub(super) history: SharedHistory,
 }
 
-impl Machine for Kv {
+impl StateMachine for Kv {
     /// The previous value, or 0 if the key did not exist.
-    type Answer = u64;
+    type Response = u64;
 
-    fn installing(&mut self, safe_point: TimeStamp) {
+    fn before_install(&mut self, safe_point: TimeStamp) {
         self.entries.installing(safe_point);
     }
 
     fn apply(&mut self, command: &Bytes, changes: &mut Changes<'_>) -> Result<u64, engine::Error> {
         if command.first() == Some(&TXN) {
             self.entries.apply(&command.slice(1..), changes)?;
-            self.history.applies(changes.pushed());
+            self.history.record(changes.pushed());
             return Ok(0);
         }
         let parse = |reader: &mut Reader<'_>| {
@@ -78,8 +78,7 @@ impl Machine for Kv {
             };
             Ok::<_, types::codec::DecodeError>((key, expected, new))
         };
-        let (key, expected, new) =
-            parse(&mut Reader::new(command)).expect("command should decode");
+        let (key, expected, new) = parse(&mut Reader::new(command)).expect("command should decode");
         let cf = Cf::Default;
         let before = changes.get(cf, &key)?.map_or(0, |bytes| value_of(&bytes));
         if expected.is_none_or(|expected| expected == before) {
@@ -101,7 +100,8 @@ fn stored(value: u64, padding: usize) -> Bytes {
 
 /// Decodes a stored value and verifies its filler bytes.
 pub(super) fn value_of(bytes: &[u8]) -> u64 {
-    let (number, padding) = bytes.split_first_chunk().expect("stored value should have at least 8 bytes");
+    let (number, padding) =
+        bytes.split_first_chunk().expect("stored value should have at least 8 bytes");
     let value = u64::from_be_bytes(*number);
     assert!(padding.iter().all(|byte| *byte == value as u8), "stored value is corrupt");
     value

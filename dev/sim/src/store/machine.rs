@@ -7,19 +7,19 @@ use runtime::Fs;
 
 use super::{
     Action,
-    outside::Outside,
-    process::{Event, Letter, StoreProcess},
+    harness::Harness,
+    process::{Envelope, Event, StoreProcess},
 };
 use crate::{
     scheduler::{self, SchedulerProcess},
-    world::{Context, Disk, Files, MachineId, Node, Rest, Time, Traced},
+    world::{Context, Disk, Files, FreezeScope, MachineId, Node, Time, Traced},
 };
 
 /// A store's response to a write: the previous value, or 0 if the key did not exist.
-pub(super) type Answer = u64;
+pub(super) type WriteResult = u64;
 
 /// The context in which a process handles an input.
-pub(super) type Hands<'a> = Context<'a, Process>;
+pub(super) type ProcessContext<'a> = Context<'a, Process>;
 
 /// The process that runs on a machine.
 pub(super) enum Process {
@@ -39,25 +39,25 @@ pub(super) enum Input {
 
 /// A network message between two machines.
 #[derive(Clone)]
-pub(super) enum Mail {
+pub(super) enum NetMessage {
     /// A message between stores.
-    OfStore(Letter),
+    Store(Envelope),
     /// A message between scheduler members.
-    OfScheduler(scheduler::Letter),
+    Scheduler(scheduler::Envelope),
 }
 
-impl Traced for Mail {
+impl Traced for NetMessage {
     fn number(&self) -> u64 {
         match self {
-            Mail::OfStore(letter) => letter.number(),
-            Mail::OfScheduler(letter) => letter.number(),
+            NetMessage::Store(envelope) => envelope.number(),
+            NetMessage::Scheduler(envelope) => envelope.number(),
         }
     }
 }
 
-impl From<scheduler::Letter> for Mail {
-    fn from(letter: scheduler::Letter) -> Mail {
-        Mail::OfScheduler(letter)
+impl From<scheduler::Envelope> for NetMessage {
+    fn from(envelope: scheduler::Envelope) -> NetMessage {
+        NetMessage::Scheduler(envelope)
     }
 }
 
@@ -73,11 +73,11 @@ impl From<scheduler::Input<Process>> for Input {
     }
 }
 
-impl From<(MachineId, Mail)> for Input {
-    fn from((sender, mail): (MachineId, Mail)) -> Input {
-        match mail {
-            Mail::OfStore(letter) => Event::Letter(letter).into(),
-            Mail::OfScheduler(letter) => Input::Scheduler((sender, letter).into()),
+impl From<(MachineId, NetMessage)> for Input {
+    fn from((sender, message): (MachineId, NetMessage)) -> Input {
+        match message {
+            NetMessage::Store(envelope) => Event::Envelope(envelope).into(),
+            NetMessage::Scheduler(envelope) => Input::Scheduler((sender, envelope).into()),
         }
     }
 }
@@ -93,17 +93,17 @@ impl Traced for Input {
 
 impl Node for Process {
     type Input = Input;
-    type Message = Mail;
+    type Message = NetMessage;
     type Disk = Disks;
-    type Outside = Outside;
+    type Harness = Harness;
     type Action = Action;
 
-    fn handle(&mut self, input: Input, context: &mut Hands<'_>) {
+    fn handle(&mut self, input: Input, context: &mut ProcessContext<'_>) {
         match (self, input) {
             (Process::Store(store), Input::Store(event)) => store.handle(event, context),
             (Process::Scheduler(scheduler), Input::Scheduler(input)) => {
                 let done = scheduler.handle(input, context);
-                goes_on(done, context);
+                check_scheduler_result(done, context);
             }
             (Process::Store(_), Input::Scheduler(_)) | (Process::Scheduler(_), Input::Store(_)) => {
                 unreachable!("input does not match the machine's process type")
@@ -111,25 +111,30 @@ impl Node for Process {
         }
     }
 
-    fn asleep(&mut self, rest: Rest, input: Input, context: &mut Hands<'_>) -> Option<Input> {
+    fn handle_frozen(
+        &mut self,
+        scope: FreezeScope,
+        input: Input,
+        context: &mut ProcessContext<'_>,
+    ) -> Option<Input> {
         match (self, input) {
             (Process::Store(store), Input::Store(event)) => {
-                store.asleep(rest, event, context).map(Input::Store)
+                store.handle_frozen(scope, event, context).map(Input::Store)
             }
             (_, input) => Some(input),
         }
     }
 
-    fn wake(&mut self, context: &mut Hands<'_>) {
+    fn wake(&mut self, context: &mut ProcessContext<'_>) {
         if let Process::Store(store) = self {
             store.wake(context);
         }
     }
 
-    fn unheard(input: Input, outside: &mut Outside) -> Option<Input> {
+    fn undelivered(input: Input, harness: &mut Harness) -> Option<Input> {
         match input {
-            Input::Store(event) => event.unheard(outside).map(Input::Store),
-            Input::Scheduler(input) => input.unheard().map(Input::Scheduler),
+            Input::Store(event) => event.undelivered(harness).map(Input::Store),
+            Input::Scheduler(input) => input.undelivered().map(Input::Scheduler),
         }
     }
 }
@@ -145,24 +150,27 @@ impl Process {
 
 /// Handles the result of a scheduler call. The process exits if the call failed or if the member
 /// was removed.
-pub(super) fn goes_on(done: ::scheduler::Result<()>, context: &mut Hands<'_>) {
+pub(super) fn check_scheduler_result(
+    done: ::scheduler::Result<()>,
+    context: &mut ProcessContext<'_>,
+) {
     let Err(error) = done else { return };
     let machine = context.machine();
-    if matches!(error, ::scheduler::Error::MemberGone { .. })
-        && context.outside.members.hears_that_it_left(machine)
+    if matches!(error, ::scheduler::Error::MemberRemoved { .. })
+        && context.harness.members.on_removed(machine)
     {
         context.stop();
     } else {
-        fails(context, "scheduler keeps running", &error.to_string());
+        fatal(context, "scheduler keeps running", &error.to_string());
     }
 }
 
 /// Stops a process after a fatal error. The error is a violation unless a disk fault was injected.
-pub(super) fn fails(context: &mut Hands<'_>, property: &'static str, error: &str) {
+pub(super) fn fatal(context: &mut ProcessContext<'_>, property: &'static str, error: &str) {
     let machine = context.machine();
     context.line(|| format!("{property}: {error}"));
-    if !context.disk.files.is_doomed() {
-        context.outside.judge.fails(property, format!("m{machine}: {error}"));
+    if !context.disk.files.is_faulty() {
+        context.harness.checker.fail(property, format!("m{machine}: {error}"));
     }
     context.stop();
 }
@@ -177,9 +185,9 @@ pub(super) struct Disks {
 impl Disk for Disks {
     fn new(files: Files) -> Disks {
         let fs = files.fs();
-        let made =
+        let dir_created =
             fs.create_dir_all(Path::new("/store")).and_then(|()| fs.sync_dir(Path::new("/")));
-        made.expect("creating a directory on an empty disk should succeed");
+        dir_created.expect("creating a directory on an empty disk should succeed");
         Disks { files, engine: Arc::new(MemoryEngine::with_journal()) }
     }
 
@@ -196,8 +204,8 @@ impl Disk for Disks {
         self.engine = Arc::new(self.engine.crash(self.files.rng()));
     }
 
-    fn outlive(&mut self) {
-        if self.files.is_doomed() {
+    fn on_process_exit(&mut self) {
+        if self.files.is_faulty() {
             self.crash();
         }
     }

@@ -10,11 +10,11 @@ use std::{
 };
 
 use runtime::Rng;
-use scheduler::{Answer, LogPosition, Member};
+use scheduler::{LogPosition, Member, Response};
 use types::{ApiMode, ClusterId};
 
 use super::{
-    machine::{Hands, Process},
+    machine::{Process, ProcessContext},
     world::World,
 };
 use crate::{
@@ -29,18 +29,18 @@ use crate::{
 pub(super) const CLUSTER: (ClusterId, ApiMode) = (ClusterId(1), ApiMode::V1);
 
 /// How long a machine waits for the response to a join request before it retries.
-const PATIENCE: Time = 3 * SECOND;
+const JOIN_TIMEOUT: Time = 3 * SECOND;
 
 /// The progress of a member replacement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     /// The old member is being removed.
-    Leaves,
+    Removing,
     /// The machine has an empty disk and is joining. Holds the send time of the pending join
     /// request, if any.
-    Asks(Option<Time>),
+    Joining(Option<Time>),
     /// The new member is still a learner.
-    Learns,
+    CatchingUp,
 }
 
 /// Tracks which scheduler member runs on which machine.
@@ -48,16 +48,16 @@ enum Step {
 pub(super) struct Members {
     machines: Range<MachineId>,
     /// The machine of each current or former member.
-    homes: BTreeMap<u64, MachineId>,
+    locations: BTreeMap<u64, MachineId>,
     /// The member whose data is on each machine.
     on: BTreeMap<MachineId, u64>,
     /// Members that were removed.
-    gone: BTreeSet<u64>,
+    removed: BTreeSet<u64>,
     /// The machine whose member is being replaced, and the progress.
     replaced: Option<(MachineId, Step)>,
     /// The latest join response: the send time of its request, and the new member id unless it was
     /// rejected.
-    answered: Option<(Time, Option<u64>)>,
+    join_response: Option<(Time, Option<u64>)>,
 }
 
 impl Members {
@@ -66,20 +66,20 @@ impl Members {
         let on: BTreeMap<MachineId, u64> = machines.clone().zip(1..).collect();
         Members {
             machines,
-            homes: on.iter().map(|(machine, member)| (*member, *machine)).collect(),
+            locations: on.iter().map(|(machine, member)| (*member, *machine)).collect(),
             on,
-            gone: BTreeSet::new(),
+            removed: BTreeSet::new(),
             replaced: None,
-            answered: None,
+            join_response: None,
         }
     }
 
     /// Returns the machine of a current or former member. An unknown member is assumed to be the
     /// one that is joining.
-    pub(super) fn home_of(&self, member: u64) -> MachineId {
+    pub(super) fn machine_of(&self, member: u64) -> MachineId {
         let newcomer = self.replaced.map(|(machine, _)| machine);
-        let home = self.homes.get(&member).copied().or(newcomer);
-        home.unwrap_or(self.machines.start)
+        let location = self.locations.get(&member).copied().or(newcomer);
+        location.unwrap_or(self.machines.start)
     }
 
     /// Returns the member whose data is on `machine`.
@@ -95,9 +95,9 @@ impl Members {
 
     /// Records that the member on `machine` learned of its removal. Returns true if that removal
     /// was expected.
-    pub(super) fn hears_that_it_left(&mut self, machine: MachineId) -> bool {
-        self.gone.extend(self.on.get(&machine));
-        self.replaced == Some((machine, Step::Leaves))
+    pub(super) fn on_removed(&mut self, machine: MachineId) -> bool {
+        self.removed.extend(self.on.get(&machine));
+        self.replaced == Some((machine, Step::Removing))
     }
 
     /// Returns the initial member of `machine`. Its replacements reuse its address.
@@ -108,93 +108,94 @@ impl Members {
 
 impl World {
     /// Advances the current member replacement. If there is none, starts one provided that
-    /// `may_begin` is set and all members are voters.
+    /// `can_start` is set and all members are voters.
     pub(super) fn replace_scheduler(&mut self, may_begin: bool, rng: &mut Rng) {
         let Some(leading) = self.leading_scheduler() else { return };
         let voters = leading.voters().to_vec();
-        let (now, members) = (self.now(), &mut self.outside.members);
+        let (now, members) = (self.now(), &mut self.harness.members);
         let Some((machine, step)) = members.replaced else {
-            let is_whole = members.on.values().all(|member| voters.contains(member));
-            if may_begin && is_whole && voters.len() == members.machines.len() {
+            let all_voters = members.on.values().all(|member| voters.contains(member));
+            if may_begin && all_voters && voters.len() == members.machines.len() {
                 let machine = members.machines.start + index(rng, voters.len());
-                members.replaced = Some((machine, Step::Leaves));
+                members.replaced = Some((machine, Step::Removing));
                 if rng.chance(0.5) {
                     count("disks_of_schedulers_lost");
-                    self.empty_scheduler(machine);
+                    self.wipe_scheduler(machine);
                 }
             }
             return;
         };
         match (step, members.on.get(&machine).copied()) {
-            (Step::Leaves, Some(member)) if members.gone.contains(&member) => {
+            (Step::Removing, Some(member)) if members.removed.contains(&member) => {
                 count("schedulers_sent_away");
-                self.empty_scheduler(machine);
+                self.wipe_scheduler(machine);
             }
-            (Step::Leaves, Some(member)) => {
+            (Step::Removing, Some(member)) => {
                 self.change_schedulers(Box::new(move |group, now| {
                     let after = match group.remove_member(now, member) {
-                        Ok(Answer { after, .. }) => after,
+                        Ok(Response { after, .. }) => after,
                         // An earlier attempt succeeded, but its response was lost.
-                        Err(_) if group.has_left(member) => LogPosition::default(),
+                        Err(_) if group.is_removed(member) => LogPosition::default(),
                         Err(_) => return None,
                     };
-                    let then = move |hands: &mut Hands<'_>| {
-                        hands.outside.members.gone.insert(member);
+                    let respond = move |context: &mut ProcessContext<'_>| {
+                        context.harness.members.removed.insert(member);
                     };
-                    Some((after, Box::new(then)))
+                    Some((after, Box::new(respond)))
                 }));
             }
-            (Step::Asks(Some(since)), _) if now < since + PATIENCE => {
-                let Some((_, taken_in)) = members.answered.take_if(|(asked, _)| *asked == since)
+            (Step::Joining(Some(since)), _) if now < since + JOIN_TIMEOUT => {
+                let Some((_, added)) =
+                    members.join_response.take_if(|(sent_at, _)| *sent_at == since)
                 else {
                     return;
                 };
-                members.replaced = Some((machine, Step::Asks(None)));
-                if let Some(member) = taken_in {
-                    members.replaced = Some((machine, Step::Learns));
-                    members.homes.insert(member, machine);
+                members.replaced = Some((machine, Step::Joining(None)));
+                if let Some(member) = added {
+                    members.replaced = Some((machine, Step::CatchingUp));
+                    members.locations.insert(member, machine);
                     members.on.insert(machine, member);
                     join(self.disk(machine).files(), CLUSTER.0, CLUSTER.1);
                     self.boot(machine);
                 }
             }
-            (Step::Asks(_), _) => {
-                members.replaced = Some((machine, Step::Asks(Some(now))));
+            (Step::Joining(_), _) => {
+                members.replaced = Some((machine, Step::Joining(Some(now))));
                 let address = members.first_on(machine).address;
                 self.change_schedulers(Box::new(move |group, time| {
-                    let taken_in = group.add_member(time, "", &address);
-                    let (member, after) = match taken_in {
-                        Ok(Answer { value, after }) => (Some(value.id), after),
+                    let added = group.add_member(time, "", &address);
+                    let (member, after) = match added {
+                        Ok(Response { value, after }) => (Some(value.id), after),
                         Err(_) => (None, LogPosition::default()),
                     };
-                    let then = move |hands: &mut Hands<'_>| {
-                        hands.outside.judge.hears_ids(member.into_iter().collect());
-                        hands.outside.members.answered = Some((now, member));
+                    let respond = move |context: &mut ProcessContext<'_>| {
+                        context.harness.checker.on_ids(member.into_iter().collect());
+                        context.harness.members.join_response = Some((now, member));
                     };
-                    Some((after, Box::new(then)))
+                    Some((after, Box::new(respond)))
                 }));
             }
-            (Step::Learns, member) => {
+            (Step::CatchingUp, member) => {
                 if member.is_some_and(|member| voters.contains(&member)) {
                     members.replaced = None;
                     count("schedulers_replaced");
                 }
             }
-            (Step::Leaves, None) => unreachable!("a member keeps its data until it is removed"),
+            (Step::Removing, None) => unreachable!("a member keeps its data until it is removed"),
         }
     }
 
     /// Sends a membership change to the scheduler leader.
     fn change_schedulers(&mut self, change: Change<Process>) {
-        self.reach(0, self.outside.scheduler(), Input::Change(change).into());
+        self.schedule_input(0, self.harness.scheduler(), Input::Change(change).into());
     }
 
     /// Wipes a scheduler machine's disk and prepares it to join as a new member.
-    fn empty_scheduler(&mut self, machine: MachineId) {
+    fn wipe_scheduler(&mut self, machine: MachineId) {
         self.crash(machine);
         self.wipe(machine);
-        let members = &mut self.outside.members;
+        let members = &mut self.harness.members;
         members.on.remove(&machine);
-        members.replaced = Some((machine, Step::Asks(None)));
+        members.replaced = Some((machine, Step::Joining(None)));
     }
 }

@@ -11,15 +11,15 @@
 //! - `placement` acts as an admin who splits regions and moves peers at random.
 //! - `invariants` checks the stores, and `check::history` checks the client histories.
 
-mod aims;
 mod clients;
 mod command;
-mod judge;
+mod final_state;
+mod harness;
+mod invariants;
 mod machine;
 mod members;
 mod operators;
 mod options;
-mod outside;
 mod placement;
 mod process;
 mod recovery;
@@ -42,17 +42,17 @@ pub(crate) enum Action {
     /// A client's think time has elapsed.
     Client(usize),
     /// A client's request times out.
-    Patience(usize, Token),
+    Timeout(usize, Token),
     /// The stores send their heartbeats.
     Report,
     /// The admin may make a random conf change.
-    Place,
+    MovePeer,
     /// The admin splits a random region.
     Split,
     /// The admin splits the given region.
     SplitOf(RegionId),
     /// Advances the sequence that moves a newly split region off a store and back.
-    Travel,
+    RoundTrip,
     /// The admin requests a leader transfer.
     Transfer,
     /// The admin starts or continues replacing a scheduler member.
@@ -60,7 +60,7 @@ pub(crate) enum Action {
     /// The nemesis injects or heals a fault.
     Fault(Plan),
     /// Checks whether the current phase has reached its goal.
-    Look,
+    CheckPhase,
 }
 
 impl From<Plan> for Action {

@@ -45,7 +45,7 @@ pub(super) struct Options {
     /// The mean think time between two operations of a client.
     pub(super) think: u64,
     /// The request timeout of non-transactional clients.
-    pub(super) patience: u64,
+    pub(super) client_timeout: u64,
     /// The probability that a client deliberately uses a stale route.
     pub(super) stale_routes: f64,
     /// The mean request delay. A few requests take 100 times as long.
@@ -57,11 +57,11 @@ pub(super) struct Options {
     /// The mean interval between admin splits.
     pub(super) split_every: u64,
     /// The mean interval between the admin's opportunities to move a peer.
-    pub(super) place_every: u64,
+    pub(super) move_every: u64,
     /// The probability that the admin makes an unnecessary conf change at each opportunity.
-    pub(super) mischief: f64,
+    pub(super) move_probability: f64,
     /// The mean interval between region round trips (see `placement::round_trip`). 0 disables them.
-    pub(super) travel_every: u64,
+    pub(super) round_trip_every: u64,
     /// The mean interval between leader transfers.
     pub(super) transfer_every: u64,
     /// The time without heartbeats after which the scheduler considers a store down.
@@ -87,7 +87,7 @@ pub(super) struct Options {
     /// The scheduling configuration.
     pub(super) schedule: ScheduleConfig,
     /// Whether the scheduler's operator steps are executed during the chaos phase.
-    pub(super) obeys: bool,
+    pub(super) executes_operators: bool,
     /// The interval at which stores persist the highest timestamp they have seen.
     pub(super) record_every: u64,
     /// Whether the run ends by permanently losing at least half of the stores and recovering from
@@ -97,7 +97,7 @@ pub(super) struct Options {
 
 impl Options {
     /// Samples the options for `seed`.
-    pub(super) fn draw(seed: Seed, swarm: &Swarm) -> Options {
+    pub(super) fn sample(seed: Seed, swarm: &Swarm) -> Options {
         let rng = &mut seed.stream("store options");
         let replicas = match swarm.machines {
             1 | 2 => 1,
@@ -110,7 +110,7 @@ impl Options {
         let store = StoreConfig {
             report_ticks: rng.range(5..=100) as u32,
             log_gc_bytes: log_uniform(rng, 1_000.0, 1e6) as u64,
-            snapshots_making_max: 1 + index(rng, 3),
+            snapshots_generating_max: 1 + index(rng, 3),
             snapshots_sending_max: 1 + index(rng, 4),
             snapshots_receiving_max: 1 + index(rng, 3),
             snapshot_ticks: rng.range(5..=100),
@@ -125,13 +125,13 @@ impl Options {
             split_checks_max: 1 + index(rng, 4),
             log_gc_ticks: rng.range(1..=20) as u32,
             log_gc_entries,
-            log_gc_spare: (log_gc_entries as f64 * rng.f64()) as u64,
+            log_gc_retain_entries: (log_gc_entries as f64 * rng.f64()) as u64,
             ..store(rng, swarm)
         };
-        let patience = log_uniform(rng, 0.2e6, 3e6) as u64;
+        let client_timeout = log_uniform(rng, 0.2e6, 3e6) as u64;
         let [apply_lag, applied_delay, read_delay] =
-            [500_000.0, 100_000.0, 100_000.0].map(|most| lag(rng, most));
-        let txn_attempt = patience + 6 * (apply_lag + applied_delay + 2 * read_delay);
+            [500_000.0, 100_000.0, 100_000.0].map(|max| lag(rng, max));
+        let txn_attempt = client_timeout + 6 * (apply_lag + applied_delay + 2 * read_delay);
         let txn_timeout = 2 * txn_attempt + log_uniform(rng, 1e6, 6e6) as u64;
         let mut options = Options {
             tick,
@@ -148,18 +148,18 @@ impl Options {
                 every: log_uniform(rng, 0.2e6, 5e6) as u64,
                 // Keep versions long enough for a client to find the commit record when it checks
                 // an unknown outcome.
-                life: 2 * txn_timeout / 1_000 + log_uniform(rng, 500.0, 10_000.0) as u64,
+                lifetime_ms: 2 * txn_timeout / 1_000 + log_uniform(rng, 500.0, 10_000.0) as u64,
             }),
             think: log_uniform(rng, 4_000.0, 150_000.0) as u64,
-            patience,
+            client_timeout,
             stale_routes: maybe(rng, 0.01, 0.3),
             request_delay: log_uniform(rng, 20.0, 3_000.0) as u64,
             follower_reads: *pick(rng, &[0.0, 0.2, 0.5]),
             regions_max: log_uniform(rng, 3.0, 40.0) as usize,
             split_every: log_uniform(rng, 0.3e6, 4e6) as u64,
-            place_every: log_uniform(rng, 0.1e6, 2e6) as u64,
-            mischief: *pick(rng, &[0.0, 0.2, 0.5, 0.9]),
-            travel_every: if rng.chance(0.3) { 5_000_000 } else { 0 },
+            move_every: log_uniform(rng, 0.1e6, 2e6) as u64,
+            move_probability: *pick(rng, &[0.0, 0.2, 0.5, 0.9]),
+            round_trip_every: if rng.chance(0.3) { 5_000_000 } else { 0 },
             transfer_every: log_uniform(rng, 0.3e6, 10e6) as u64,
             down_after: log_uniform(rng, 2e6, 20e6) as u64,
             engine_sync: lag(rng, 2_000_000.0),
@@ -172,14 +172,14 @@ impl Options {
             schedulers: *pick(&mut seed.stream("schedulers"), &[1, 3]),
             replace_every: 0,
             schedule: ScheduleConfig::default(),
-            obeys: false,
+            executes_operators: false,
             record_every: SECOND,
             loses_majorities: false,
         };
         let rng = &mut seed.stream("schedule");
-        options.obeys = rng.chance(0.7);
+        options.executes_operators = rng.chance(0.7);
         options.schedule = schedule(rng, options.down_after);
-        options.store.sleep_ticks = *pick(rng, &[2, 24, 24]);
+        options.store.hibernate_ticks = *pick(rng, &[2, 24, 24]);
         let rng = &mut seed.stream("losses");
         options.record_every = log_uniform(rng, 1e6, 10e6) as u64;
         options.loses_majorities = 1 < swarm.machines && rng.chance(0.25);
@@ -209,12 +209,12 @@ impl Options {
     pub(super) fn liveness_bound(&self) -> u64 {
         let snapshot = u64::from(self.store.core.snapshot_ticks) * self.tick;
         let stale = u64::from(self.store.stale_ticks) * self.tick;
-        let doze = self.store.doze_ticks * self.tick;
+        let hibernate = self.store.hibernate_recheck_ticks * self.tick;
         let lags = self.apply_lag + self.applied_delay + self.read_delay + self.snapshot_delay;
         12 * self.election_max()
             + 4 * snapshot
             + 4 * stale
-            + 2 * doze
+            + 2 * hibernate
             + 40 * lags
             + 2 * self.down_after
             + 60 * SECOND
@@ -237,8 +237,8 @@ fn store(rng: &mut Rng, swarm: &Swarm) -> StoreConfig {
     core.snapshot_ticks = rng.range(10..=60) as u32;
     core.lazy_commit = rng.chance(0.7);
     config.stale_ticks = core.election_ticks * (2 + index(rng, 4) as u32);
-    config.early_messages_max = *pick(rng, &[1, 8, 256]);
-    config.doze_ticks = *pick(rng, &[100, 600]);
+    config.early_votes_max = *pick(rng, &[1, 8, 256]);
+    config.hibernate_recheck_ticks = *pick(rng, &[100, 600]);
     config
 }
 
@@ -248,7 +248,7 @@ fn schedule(rng: &mut Rng, down_after: u64) -> ScheduleConfig {
     ScheduleConfig {
         max_store_down_time: Duration::from_micros(down_after),
         store_disconnect_time: Duration::from_secs(rng.range(1..4)),
-        region_silent_time: Duration::from_secs(20),
+        region_heartbeat_timeout: Duration::from_secs(20),
         prepare_timeout: Duration::from_secs(5),
         leader_tolerance: rng.range(1..=3),
         change_style: *pick(rng, &[ChangeStyle::Joint, ChangeStyle::OneByOne]),
@@ -257,8 +257,8 @@ fn schedule(rng: &mut Rng, down_after: u64) -> ScheduleConfig {
 }
 
 /// Samples a delay that is either negligible or up to `max` microseconds.
-fn lag(rng: &mut Rng, most: f64) -> u64 {
-    if rng.chance(0.5) { log_uniform(rng, 100.0, most) as u64 } else { 20 }
+fn lag(rng: &mut Rng, max: f64) -> u64 {
+    if rng.chance(0.5) { log_uniform(rng, 100.0, max) as u64 } else { 20 }
 }
 
 fn maybe(rng: &mut Rng, low: f64, high: f64) -> f64 {

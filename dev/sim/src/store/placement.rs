@@ -4,7 +4,7 @@
 //! The admin only has the scheduler's view of the cluster, which may be stale, so its requests may
 //! be outdated when they arrive. The scheduler must repair any placement that the admin disturbs.
 
-mod journey;
+mod round_trip;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,13 +16,13 @@ use runtime::Rng;
 use scheduler::{ClusterConfig, RegionInfo, Scheduler};
 use types::{Bytes, KeyRange, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
-use self::journey::Journey;
+use self::round_trip::RoundTrip;
 use super::{
     Action,
     clients::votes,
-    machine::{Hands, Process},
+    machine::{Process, ProcessContext},
     members::CLUSTER,
-    operators::{self, CALL_TAKES},
+    operators::{self, RPC_LATENCY_MAX},
     options::Options,
     registration::joining,
     world::World,
@@ -44,9 +44,9 @@ pub(super) struct Placement {
     rng: Rng,
     options: Options,
     /// The time of each store's last heartbeat. Permanently lost stores are not included.
-    heard: BTreeMap<StoreId, u64>,
+    last_heartbeat: BTreeMap<StoreId, u64>,
     last_store: u64,
-    journey: Option<Journey>,
+    round_trip: Option<RoundTrip>,
 }
 
 impl Placement {
@@ -54,15 +54,15 @@ impl Placement {
         Placement {
             rng,
             options: options.clone(),
-            heard: (1..=stores).map(|store| (StoreId(store), 0)).collect(),
+            last_heartbeat: (1..=stores).map(|store| (StoreId(store), 0)).collect(),
             last_store: LATER_STORES,
-            journey: None,
+            round_trip: None,
         }
     }
 
     /// Bootstraps the cluster. Creates one region for the whole key space on the first stores, and
     /// a scheduler that knows about it.
-    pub(super) fn found(&self, world: &mut World) {
+    pub(super) fn bootstrap(&self, world: &mut World) {
         let member =
             |id: u64| Peer { id: PeerId(100 + id), store_id: StoreId(id), role: PeerRole::Voter };
         let region = Region {
@@ -72,7 +72,10 @@ impl Placement {
             peers: (1..=self.options.replicas as u64).map(member).collect(),
         };
         for peer in &region.peers {
-            let machine = world.outside.machine_of(peer.store_id).expect("initial stores should have a machine");
+            let machine = world
+                .harness
+                .machine_of(peer.store_id)
+                .expect("initial stores should have a machine");
             let engine = &*world.disk(machine).engine;
             let written = raftstore::store::bootstrap(engine, std::slice::from_ref(&region));
             written.expect("bootstrapping an empty engine should succeed");
@@ -80,85 +83,87 @@ impl Placement {
         let mut core = Scheduler::new(CLUSTER.0, CLUSTER.1);
         let config = ClusterConfig { max_peer_count: self.options.replicas as u32 };
         let leader = region.peers.first().copied();
-        let founded = || -> scheduler::Result<()> {
+        let initialise = || -> scheduler::Result<()> {
             let _ = core.alloc_id(FIRST_IDS)?;
-            for (machine, store) in world.outside.stores.iter().enumerate() {
+            for (machine, store) in world.harness.stores.iter().enumerate() {
                 let _ = core.join(joining(*store, machine, None), config)?;
             }
             let _ =
                 core.region_heartbeat(RegionInfo { region, leader, ..RegionInfo::default() })?;
             Ok(())
         };
-        founded().expect("bootstrapping the scheduler should succeed");
-        let members: Vec<u64> = match world.outside.has_group() {
+        initialise().expect("bootstrapping the scheduler should succeed");
+        let members: Vec<u64> = match world.harness.has_group() {
             true => (1..=self.options.schedulers as u64).collect(),
             false => Vec::new(),
         };
-        for machine in world.outside.schedulers() {
-            crate::scheduler::found(world.disk(machine).files(), &core, &members);
+        for machine in world.harness.schedulers() {
+            crate::scheduler::bootstrap(world.disk(machine).files(), &core, &members);
         }
     }
 
     /// Returns true if `store` has sent a heartbeat within the down timeout.
     fn is_up(&self, store: StoreId, now: u64) -> bool {
-        self.heard.get(&store).is_some_and(|heard| now <= heard + self.options.down_after)
+        self.last_heartbeat
+            .get(&store)
+            .is_some_and(|last_heartbeat| now <= last_heartbeat + self.options.down_after)
     }
 
     /// Returns true if no store other than `leaving` is about to lose its peers for being down.
     /// That requires recent heartbeats from all other stores, and no admin request in flight.
-    pub(super) fn spares_all_but(&self, world: &World, leaving: StoreId) -> bool {
-        let mut others = self.heard.iter().filter(|(store, _)| **store != leaving);
-        let (now, patience) = (world.now(), self.options.down_after / 2);
-        others.all(|(_, heard)| now <= heard + patience)
-            && world.have_schedulers_said_all()
-            && world.outside.ordered + CALL_TAKES < now
+    pub(super) fn others_are_healthy(&self, world: &World, leaving: StoreId) -> bool {
+        let mut others = self.last_heartbeat.iter().filter(|(store, _)| **store != leaving);
+        let (now, timeout) = (world.now(), self.options.down_after / 2);
+        others.all(|(_, last_heartbeat)| now <= last_heartbeat + timeout)
+            && world.schedulers_have_no_deferred()
+            && world.harness.last_admin_request + RPC_LATENCY_MAX < now
     }
 
     /// Replaces a permanently lost store and returns the id of the new one.
     pub(super) fn replace(&mut self, old: StoreId, now: u64) -> StoreId {
         self.last_store += 1;
         let new = StoreId(self.last_store);
-        self.heard.remove(&old);
-        self.heard.insert(new, now);
+        self.last_heartbeat.remove(&old);
+        self.last_heartbeat.insert(new, now);
         new
     }
 
     /// Forgets a permanently lost store without replacing it.
     pub(super) fn forget(&mut self, store: StoreId) {
-        self.heard.remove(&store);
+        self.last_heartbeat.remove(&store);
     }
 
     /// Sends a round of store heartbeats, skipping the machines in `away`. For a store that is not
     /// running, reports its stream as closed and retries its registration if it is waiting to
     /// start.
-    pub(super) fn hears(&mut self, world: &mut World, away: &BTreeSet<MachineId>) {
-        for machine in (0..world.outside.stores.len()).filter(|machine| !away.contains(machine)) {
-            let store = world.outside.stores[machine];
+    pub(super) fn send_heartbeats(&mut self, world: &mut World, away: &BTreeSet<MachineId>) {
+        for machine in (0..world.harness.stores.len()).filter(|machine| !away.contains(machine)) {
+            let store = world.harness.stores[machine];
             if world.process(machine).is_none() {
-                world.ask(Box::new(move |core, _| {
-                    core.store_hung_up(store);
+                world.call_scheduler(Box::new(move |core, _| {
+                    core.store_stream_closed(store);
                     None
                 }));
-                world.ask_for_place(machine);
-            } else if world.rest(machine).is_none() && !self.rng.chance(0.1) {
-                self.heard.insert(store, world.now());
-                world.with(machine, |process, hands| {
+                world.retry_registration(machine);
+            } else if world.freeze_scope(machine).is_none() && !self.rng.chance(0.1) {
+                self.last_heartbeat.insert(store, world.now());
+                world.with(machine, |process, context| {
                     if let Process::Store(store) = process {
-                        store.beat(hands);
+                        store.heartbeat(context);
                     }
                 });
             }
         }
     }
 
-    fn draw_region(&mut self, world: &World) -> Option<Arc<RegionInfo>> {
+    fn pick_region(&mut self, world: &World) -> Option<Arc<RegionInfo>> {
         let regions = world.regions_known();
         (!regions.is_empty()).then(|| Arc::clone(pick(&mut self.rng, &regions)))
     }
 
     /// Splits a random region at one or two of the keys in `names`.
     pub(super) fn split(&mut self, world: &mut World, names: &[Bytes]) {
-        if let Some(known) = self.draw_region(world) {
+        if let Some(known) = self.pick_region(world) {
             self.split_of(world, names, known.region.id);
         }
     }
@@ -200,18 +205,20 @@ impl Placement {
         let first = starts.first().cloned();
         let leader = known.leader?.store_id;
         let starts = starts.into_iter().collect();
-        world.outside.ordered = world.now();
-        world.ask(Box::new(move |core, _| operators::split(core, leader, region, starts)));
+        world.harness.last_admin_request = world.now();
+        world.call_scheduler(Box::new(move |core, _| {
+            operators::split(core, leader, region, starts)
+        }));
         first
     }
 
     /// Transfers the leadership of a random region to a random peer.
     pub(super) fn transfer(&mut self, world: &mut World) {
-        let Some(known) = self.draw_region(world) else { return };
+        let Some(known) = self.pick_region(world) else { return };
         let (Some(leader), region) = (known.leader, &known.region) else { return };
         let to = pick(&mut self.rng, &region.peers).id;
         let (kind, region) = (RequestKind::TransferLeader { to }, (region.id, region.epoch));
-        world.order(leader.store_id, region, kind);
+        world.send_admin_request(leader.store_id, region, kind);
     }
 
     /// Requests a conf change. A peer with id 0 gets a newly allocated id.
@@ -223,28 +230,28 @@ impl Placement {
     ) {
         let Some(leader) = known.leader else { return };
         let region = (known.region.id, known.region.epoch);
-        world.outside.ordered = world.now();
-        world.ask(Box::new(move |core, _| {
+        world.harness.last_admin_request = world.now();
+        world.call_scheduler(Box::new(move |core, _| {
             let ids = core.alloc_id(1).ok()?;
             for (_, peer) in changes.iter_mut().filter(|(_, peer)| peer.id == PeerId(0)) {
                 peer.id = PeerId(ids.value.first);
             }
-            let kind = RequestKind::ChangeMembers { changes };
-            let then = move |hands: &mut Hands<'_>| {
-                hands.outside.judge.hears_ids(vec![ids.value.first]);
-                operators::order(leader.store_id, region, kind, hands);
+            let kind = RequestKind::ConfChange { changes };
+            let respond = move |context: &mut ProcessContext<'_>| {
+                context.harness.checker.on_ids(vec![ids.value.first]);
+                operators::send_admin_request(leader.store_id, region, kind, context);
             };
-            Some((ids.after, Box::new(then)))
+            Some((ids.after, Box::new(respond)))
         }));
     }
 
     /// Occasionally makes an unnecessary conf change to a random region.
-    pub(super) fn place(&mut self, world: &mut World) {
-        if !self.rng.chance(self.options.mischief) {
+    pub(super) fn move_peer(&mut self, world: &mut World) {
+        if !self.rng.chance(self.options.move_probability) {
             return;
         }
-        let Some(known) = self.draw_region(world) else { return };
-        let Some(changes) = self.draw_change(world.now(), &known.region) else { return };
+        let Some(known) = self.pick_region(world) else { return };
+        let Some(changes) = self.random_change(world.now(), &known.region) else { return };
         // Sometimes split the region while the new peer is waiting for its snapshot.
         let adds = changes.iter().any(|(_, peer)| known.region.peer_on(peer.store_id).is_none());
         if adds && self.rng.chance(0.3) {
@@ -256,7 +263,11 @@ impl Placement {
 
     /// Generates a random conf change for `region`. Returns `None` if the region is in a joint
     /// state or no change is possible.
-    fn draw_change(&mut self, now: u64, region: &Region) -> Option<Vec<(Option<PeerRole>, Peer)>> {
+    fn random_change(
+        &mut self,
+        now: u64,
+        region: &Region,
+    ) -> Option<Vec<(Option<PeerRole>, Peer)>> {
         let is_at_rest = |peer: &Peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner);
         if !region.peers.iter().all(is_at_rest) {
             return None;
@@ -274,17 +285,17 @@ impl Placement {
         }
         if self.options.replicas < voters.len() {
             let leaves = *pick(&mut self.rng, &voters);
-            return self.is_spared(region, &leaves, now).then(|| vec![(None, leaves)]);
+            return self.can_remove(region, &leaves, now).then(|| vec![(None, leaves)]);
         }
         let is_free = |store: &StoreId| region.peer_on(*store).is_none() && self.is_up(*store, now);
-        let free: Vec<StoreId> = self.heard.keys().copied().filter(is_free).collect();
+        let free: Vec<StoreId> = self.last_heartbeat.keys().copied().filter(is_free).collect();
         let (id, role) = (PeerId(0), PeerRole::Learner);
         let store_id = (!free.is_empty()).then(|| *pick(&mut self.rng, &free))?;
         Some(vec![(Some(role), Peer { id, store_id, role })])
     }
 
     /// Returns true if a majority of the other voters is up, so that `peer` can be removed.
-    fn is_spared(&self, region: &Region, peer: &Peer, now: u64) -> bool {
+    fn can_remove(&self, region: &Region, peer: &Peer, now: u64) -> bool {
         let others = region.peers.iter().filter(|other| votes(other) && other.id != peer.id);
         let living = others.clone().filter(|other| self.is_up(other.store_id, now)).count();
         others.count() < 2 * living
@@ -292,21 +303,21 @@ impl Placement {
 
     /// Returns true if every region has the target number of replicas, or as many as the live
     /// stores allow.
-    pub(super) fn is_content(&self, world: &World) -> bool {
+    pub(super) fn is_fully_replicated(&self, world: &World) -> bool {
         let now = world.now();
         let up: Vec<StoreId> =
-            self.heard.keys().copied().filter(|store| self.is_up(*store, now)).collect();
+            self.last_heartbeat.keys().copied().filter(|store| self.is_up(*store, now)).collect();
         let wanted = self.options.replicas;
         let regions = world.regions_known();
-        let is_whole = |known: &Arc<RegionInfo>| {
+        let is_replicated = |known: &Arc<RegionInfo>| {
             let peers = &known.region.peers;
             let alive = peers.iter().filter(|peer| up.contains(&peer.store_id)).count();
             let at_rest = peers.iter().all(|peer| peer.role == PeerRole::Voter);
             // Peers on down stores are kept if no other store can take them.
             let no_store_is_free = up.len() == alive;
-            let is_whole = peers.len() == alive && alive == wanted;
-            at_rest && (is_whole || (no_store_is_free && peers.len() <= wanted))
+            let is_replicated = peers.len() == alive && alive == wanted;
+            at_rest && (is_replicated || (no_store_is_free && peers.len() <= wanted))
         };
-        !regions.is_empty() && regions.iter().all(is_whole)
+        !regions.is_empty() && regions.iter().all(is_replicated)
     }
 }

@@ -7,25 +7,25 @@ use std::collections::BTreeSet;
 use raftstore::store::RequestKind;
 use scheduler::{
     StoreFilter,
-    recovery::{Alone, Empty, plan_regions},
+    recovery::{EmptyRegion, ForceLeader, plan_regions},
 };
 use types::{Inventory, Peer, PeerId, PeerRole, Region, RegionEpoch, RegionId, StoreId};
 
-use super::{machine::Hands, operators, world::World};
+use super::{machine::ProcessContext, operators, world::World};
 
 /// A quorum loss recovery in progress.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    left: BTreeSet<StoreId>,
+    survivors: BTreeSet<StoreId>,
     /// The key ranges that had no region at the previous check. A gap must be seen twice before it
     /// is filled, because its region may just be moving between stores.
-    seen: Vec<Empty>,
+    seen: Vec<EmptyRegion>,
 }
 
 impl Recovery {
     /// Starts a recovery with the given surviving stores.
-    pub(super) fn with(left: BTreeSet<StoreId>) -> Recovery {
-        Recovery { left, seen: Vec::new() }
+    pub(super) fn with(survivors: BTreeSet<StoreId>) -> Recovery {
+        Recovery { survivors, seen: Vec::new() }
     }
 
     /// Performs the next recovery step. Returns true when the recovery is complete.
@@ -34,32 +34,32 @@ impl Recovery {
         let known =
             core.all_stores(StoreFilter::ExceptTombstone).map_or(Vec::new(), |all| all.value);
         let known = known.into_iter().map(|info| info.store.id);
-        let lost: Vec<StoreId> = known.filter(|store| !self.left.contains(store)).collect();
-        let gone = core.gone_stores();
+        let lost: Vec<StoreId> = known.filter(|store| !self.survivors.contains(store)).collect();
+        let gone = core.removed_stores();
         if !lost.is_empty() {
             // The scheduler rejects this until the stores have been disconnected for long enough.
-            world.ask(Box::new(move |core, _| {
-                let _ = core.give_up_stores(&lost);
+            world.call_scheduler(Box::new(move |core, _| {
+                let _ = core.declare_stores_lost(&lost);
                 None
             }));
             return false;
         }
         let known: Vec<Region> =
             world.regions_known().iter().map(|known| known.region.clone()).collect();
-        let Some(left) = self.inventories(world) else { return false };
-        let plan = plan_regions(&gone, &left, &known);
-        let is_over = plan.is_over();
+        let Some(survivors) = self.inventories(world) else { return false };
+        let plan = plan_regions(&gone, &survivors, &known);
+        let is_over = plan.is_complete();
         world.trace.line(world.now(), || format!("recovery plan: {plan:?}"));
-        for Alone { store, epoch, region, .. } in &plan.alone {
-            world.outside.judge.may_go_on_alone(region.id);
-            let kind = RequestKind::GoOnAlone { region: region.clone() };
-            world.order(*store, (region.id, *epoch), kind);
+        for ForceLeader { store, epoch, region, .. } in &plan.force_leaders {
+            world.harness.checker.allow_force_leader(region.id);
+            let kind = RequestKind::ForceLeader { region: region.clone() };
+            world.send_admin_request(*store, (region.id, *epoch), kind);
         }
-        if plan.alone.is_empty() {
-            for Empty { store, range, version } in
+        if plan.force_leaders.is_empty() {
+            for EmptyRegion { store, range, version } in
                 plan.empty.iter().filter(|empty| self.seen.contains(empty)).cloned()
             {
-                world.ask(Box::new(move |core, _| {
+                world.call_scheduler(Box::new(move |core, _| {
                     let ids = core.alloc_id(2).ok()?;
                     let id = PeerId(ids.value.last);
                     let region = Region {
@@ -68,12 +68,17 @@ impl Recovery {
                         epoch: RegionEpoch { conf_ver: 1, version },
                         peers: vec![Peer { id, store_id: store, role: PeerRole::Voter }],
                     };
-                    let then = move |hands: &mut Hands<'_>| {
-                        hands.outside.judge.hears_ids(vec![ids.value.first, ids.value.last]);
+                    let respond = move |context: &mut ProcessContext<'_>| {
+                        context.harness.checker.on_ids(vec![ids.value.first, ids.value.last]);
                         let named = (region.id, region.epoch);
-                        operators::order(store, named, RequestKind::BeginEmpty { region }, hands);
+                        operators::send_admin_request(
+                            store,
+                            named,
+                            RequestKind::CreateEmpty { region },
+                            context,
+                        );
                     };
-                    Some((ids.after, Box::new(then)))
+                    Some((ids.after, Box::new(respond)))
                 }));
             }
         }
@@ -84,8 +89,8 @@ impl Recovery {
     /// Returns the inventory of each surviving store, or `None` if any of them is unavailable.
     fn inventories(&self, world: &World) -> Option<Vec<Inventory>> {
         let inventory = |store: &StoreId| {
-            world.store(world.outside.machine_of(*store)?)?.storage.inventory().ok()
+            world.store(world.harness.machine_of(*store)?)?.storage.inventory().ok()
         };
-        self.left.iter().map(inventory).collect()
+        self.survivors.iter().map(inventory).collect()
     }
 }

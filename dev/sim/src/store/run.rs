@@ -23,13 +23,13 @@ use types::{PeerRole, Region, RegionId};
 use super::{
     Action,
     clients::{Clients, votes},
+    harness::{Harness, Outcome},
     machine::Process,
     options::Options,
-    outside::{Fate, Outside},
     placement::Placement,
     process::Event,
     recovery::Recovery,
-    registration::{Claimant, Copies},
+    registration::{Copies, Registrant},
     required::REQUIRED,
     txn::Txns,
     world::World,
@@ -37,27 +37,27 @@ use super::{
 use crate::{
     checker::{Verdict, Violation},
     counts::{count, count_all},
-    nemesis::{Blow, FaultKind, Nemesis, Patience, Plan, View},
+    nemesis::{FaultKind, FollowUp, Nemesis, Plan, Timeouts, View},
     required::Required,
     rng::{Seed, index, pick, shuffle},
-    runner::{self, Mutant, Play, Run, Settings, Simulation},
+    runner::{self, Mutant, Run, Scenario, Settings, Simulation},
     swarm::{Fault, SECOND, Swarm},
     world::{MachineClock, MachineId, Side, Time, network::exponential},
 };
 
 /// The maximum number of random keys that the liveness check writes and reads.
-const DEMANDED: usize = 60;
+const LIVENESS_KEYS: usize = 60;
 
 /// The mean interval between store heartbeats and between phase checks.
-const LOOK_EVERY: u64 = 200_000;
+const CHECK_INTERVAL: u64 = 200_000;
 
 /// The maximum wall clock jump, which is one hour.
-const DATE_JUMPS: Time = 3_600 * SECOND;
+const CLOCK_JUMP_MAX: Time = 3_600 * SECOND;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Chaos,
-    Living,
+    Survivors,
     All,
     Loss,
     Done,
@@ -86,22 +86,22 @@ struct Cluster {
     copies: Copies,
     recovery: Recovery,
     /// Whether the final history checks have already run.
-    is_judged: bool,
+    is_checked: bool,
 }
 
 impl Simulation for Stores {
     const COMMAND: &'static str = "store ";
-    const USUAL: Settings = Settings::of(60 * SECOND);
+    const DEFAULT_SETTINGS: Settings = Settings::of(60 * SECOND);
     const REQUIRED: &'static [Required] = REQUIRED;
     const MUTANTS: &'static [&'static [Mutant]] =
         &[raftstore::MUTANTS, txn::MUTANTS, client::MUTANTS, scheduler::MUTANTS_WITH_STORES];
 
     fn run(seed: u64, settings: Settings) -> Run {
-        runner::play::<Cluster>(seed, settings)
+        runner::run_scenario::<Cluster>(seed, settings)
     }
 }
 
-impl Play for Cluster {
+impl Scenario for Cluster {
     // A typical run has 100,000 to 500,000 events.
     const EVENTS_MAX: u64 = 6_000_000;
     const FAULTS: &'static [Fault] = &[
@@ -121,13 +121,13 @@ impl Play for Cluster {
         (FaultKind::Stall, 2.0, 20.0),
         (FaultKind::StallApplier, 0.5, 10.0),
         (FaultKind::SyncError, 3.0, 20.0),
-        (FaultKind::Death, 10.0, 30.0),
+        (FaultKind::LongOutage, 10.0, 30.0),
         (FaultKind::Wipe, 8.0, 30.0),
     ];
     type Node = Process;
 
     fn new(root: Seed, swarm: Swarm, settings: Settings) -> Cluster {
-        let options = Options::draw(root, &swarm);
+        let options = Options::sample(root, &swarm);
         let stores = swarm.machines;
         let mut world_options = swarm.world_options(settings.text);
         // Scheduler machines start with the correct wall clock time.
@@ -137,16 +137,16 @@ impl Play for Cluster {
                 if 1 < options.schedulers { swarm.drift_percent as i32 * 10_000 } else { 0 };
             world_options.clocks.push(MachineClock::new(0, *pick(rng, &[0, drift]), 0));
         }
-        let world = World::new(root, world_options, Outside::new(root, &options, stores));
+        let world = World::new(root, world_options, Harness::new(root, &options, stores));
         world.trace.line(0, || format!("{swarm:#?}\n{options:#?}"));
         let (leader, machine) = (options.election_max(), options.down_after);
-        let patience = Patience { leader, machine, date: DATE_JUMPS };
+        let timeouts = Timeouts { leader, machine, clock_jump: CLOCK_JUMP_MAX };
         Cluster {
             world,
             clients: Clients::new(&options, root.stream("clients")),
             txns: Txns::new(root, &options),
             placement: Placement::new(&options, stores as u64, root.stream("placement")),
-            nemesis: Nemesis::new(&swarm, patience, root.stream("faults")),
+            nemesis: Nemesis::new(&swarm, timeouts, root.stream("faults")),
             rng: root.stream("run"),
             phase: Phase::Chaos,
             deadline: settings.chaos,
@@ -154,7 +154,7 @@ impl Play for Cluster {
             leaving: None,
             copies: Copies::default(),
             recovery: Recovery::default(),
-            is_judged: false,
+            is_checked: false,
             swarm,
             options,
         }
@@ -165,81 +165,84 @@ impl Play for Cluster {
     }
 
     fn begin(&mut self) -> Verdict {
-        self.placement.found(&mut self.world);
+        self.placement.bootstrap(&mut self.world);
         self.boot_all();
         self.nemesis.begin(&mut self.world);
         self.clients.begin(&mut self.world);
         self.txns.begin(&mut self.world);
-        for action in [Action::Report, Action::Place, Action::Split, Action::Transfer, Action::Look]
+        for action in
+            [Action::Report, Action::MovePeer, Action::Split, Action::Transfer, Action::CheckPhase]
         {
-            self.again(action);
+            self.reschedule(action);
         }
-        if 0 < self.options.travel_every {
-            self.world.schedule(self.options.travel_every, Action::Travel);
+        if 0 < self.options.round_trip_every {
+            self.world.schedule(self.options.round_trip_every, Action::RoundTrip);
         }
         if 0 < self.options.replace_every {
-            self.again(Action::Members);
+            self.reschedule(Action::Members);
         }
         Ok(())
     }
 
     /// Delivers responses to the clients, schedules restarts for processes that exited, and polls
     /// the async tasks.
-    fn listen(&mut self) -> Verdict {
-        for (token, fate) in self.world.outside.take_answers() {
-            count_all("orders_done", u64::from(matches!(fate, Fate::Done(_))));
-            self.clients.hears(&mut self.world, token, &fate);
+    fn observe(&mut self) -> Verdict {
+        for (token, outcome) in self.world.harness.take_responses() {
+            count_all("orders_done", u64::from(matches!(outcome, Outcome::Done(_))));
+            self.clients.on_response(&mut self.world, token, &outcome);
         }
-        for (claimant, joined) in std::mem::take(&mut self.world.outside.joined) {
-            self.is_told(claimant, joined)?;
+        for (registrant, joined) in std::mem::take(&mut self.world.harness.joined) {
+            self.on_registration_response(registrant, joined)?;
         }
         for machine in self.world.take_stopped() {
             let delay = 1 + self.rng.range(0..SECOND);
             self.world.schedule(delay, Plan::Boot(machine).into());
         }
-        self.txns.turn(&mut self.world);
-        self.world.outside.judge.verdict()
+        self.txns.run_until_idle(&mut self.world);
+        self.world.harness.checker.verdict()
     }
 
     fn act(&mut self, action: Action) -> Verdict {
         match action {
             Action::Client(thread) => self.clients.act(&mut self.world, thread),
-            Action::Patience(thread, token) => {
-                self.clients.gives_up(&mut self.world, thread, token);
+            Action::Timeout(thread, token) => {
+                self.clients.on_timeout(&mut self.world, thread, token);
             }
             Action::Report => {
-                self.placement.hears(&mut self.world, &self.dead);
+                self.placement.send_heartbeats(&mut self.world, &self.dead);
                 self.copies.start(&mut self.world, &mut self.rng);
             }
-            Action::Place if self.phase == Phase::Chaos => self.placement.place(&mut self.world),
+            Action::MovePeer if self.phase == Phase::Chaos => {
+                self.placement.move_peer(&mut self.world)
+            }
             Action::Split if self.phase == Phase::Chaos => {
                 self.placement.split(&mut self.world, self.clients.names());
             }
             Action::Transfer if self.phase == Phase::Chaos => {
                 self.placement.transfer(&mut self.world);
-                if self.world.outside.has_group() && self.rng.chance(0.2) {
-                    self.world.hand_scheduler_over();
+                if self.world.harness.has_group() && self.rng.chance(0.2) {
+                    self.world.transfer_scheduler_leader();
                 }
             }
             Action::SplitOf(region) if self.phase == Phase::Chaos => {
                 self.placement.split_of(&mut self.world, self.clients.names(), region);
             }
-            Action::Travel if self.phase == Phase::Chaos => {
-                self.placement.travel(&mut self.world, self.clients.names());
+            Action::RoundTrip if self.phase == Phase::Chaos => {
+                self.placement.drive_round_trip(&mut self.world, self.clients.names());
             }
-            Action::SplitOf(_) | Action::Travel => {}
+            Action::SplitOf(_) | Action::RoundTrip => {}
             Action::Members => self.replace_scheduler(),
-            Action::Place | Action::Split | Action::Transfer => return Ok(()),
+            Action::MovePeer | Action::Split | Action::Transfer => return Ok(()),
             Action::Fault(Plan::Boot(machine)) => {
                 if !self.dead.contains(&machine) {
                     self.world.boot(machine);
                 }
             }
             Action::Fault(_) if self.phase != Phase::Chaos => {}
-            Action::Fault(plan) => self.strike(plan),
-            Action::Look => self.look()?,
+            Action::Fault(plan) => self.run_nemesis(plan),
+            Action::CheckPhase => self.check_phase()?,
         }
-        self.again(action);
+        self.reschedule(action);
         Ok(())
     }
 
@@ -251,25 +254,28 @@ impl Play for Cluster {
         let seconds = self.options.liveness_bound() / SECOND;
         match self.phase {
             Phase::Chaos => {
-                self.begin_living();
+                self.begin_survivors();
                 Ok(())
             }
-            Phase::Living => {
+            Phase::Survivors => {
                 let details = format!(
-                    "{seconds} s after healing, {} keys are still unavailable (for example {:?}); pending transactional workloads: {:?}; fully replicated: {}; dead machines: {:?}{}",
+                    "{seconds} s after healing, {} keys are still unavailable (for example {:?}); \
+                     pending transactional workloads: {:?}; fully replicated: {}; dead machines: \
+                     {:?}{}",
                     self.clients.unserved(),
                     self.clients.first_unserved(),
                     self.txns.unserved(),
-                    self.placement.is_content(&self.world),
+                    self.placement.is_fully_replicated(&self.world),
                     self.dead,
                     self.world.describe()
                 );
                 Err(Violation::new("surviving stores serve all keys and restore replicas", details))
             }
             Phase::All | Phase::Loss => {
-                let why = self.world.what_differs().unwrap_or_default();
+                let why = self.world.find_divergence().unwrap_or_default();
                 let details = format!(
-                    "phase {:?}, not converged after {seconds} s without faults: {why}; dead machines: {:?}{}",
+                    "phase {:?}, not converged after {seconds} s without faults: {why}; dead \
+                     machines: {:?}{}",
                     self.phase,
                     self.dead,
                     self.world.describe()
@@ -281,19 +287,19 @@ impl Play for Cluster {
     }
 
     fn finish(&mut self) -> Verdict {
-        if std::mem::replace(&mut self.is_judged, true) {
+        if std::mem::replace(&mut self.is_checked, true) {
             return Ok(());
         }
-        let mut held = BTreeMap::new();
+        let mut values = BTreeMap::new();
         for (machine, region) in self.world.regions().values() {
-            held.extend(self.world.content(*machine, &region.range));
+            values.extend(self.world.content(*machine, &region.range));
         }
-        self.clients.finish(&held)?;
+        self.clients.finish(&values)?;
         let mut stored = Vec::new();
         for (machine, region) in self.world.regions().values() {
             stored.extend(self.world.stored(*machine, &region.range));
         }
-        self.txns.judge(&self.world, &stored)
+        self.txns.check(&self.world, &stored)
     }
 
     fn describe(&self) -> String {
@@ -302,11 +308,11 @@ impl Play for Cluster {
 
     fn counts(&self) -> Vec<(&'static str, u64)> {
         let (operations, open) = self.clients.operations();
-        let judge = &self.world.outside.judge;
+        let checker = &self.world.harness.checker;
         let mut counts = vec![
-            ("elections", judge.elections()),
-            ("entries_committed", judge.committed()),
-            ("regions", judge.regions()),
+            ("elections", checker.elections()),
+            ("entries_committed", checker.committed()),
+            ("regions", checker.regions()),
             ("operations_checked", operations),
             ("operations_open", open),
         ];
@@ -317,10 +323,10 @@ impl Play for Cluster {
 
 impl Cluster {
     /// Schedules the next occurrence of a recurring action.
-    fn again(&mut self, action: Action) {
+    fn reschedule(&mut self, action: Action) {
         let mean = match action {
-            Action::Report | Action::Look | Action::Members => LOOK_EVERY,
-            Action::Place => self.options.place_every,
+            Action::Report | Action::CheckPhase | Action::Members => CHECK_INTERVAL,
+            Action::MovePeer => self.options.move_every,
             Action::Split => self.options.split_every,
             Action::Transfer => self.options.transfer_every,
             _ => return,
@@ -329,28 +335,28 @@ impl Cluster {
         self.world.schedule(delay, action);
     }
 
-    fn strike(&mut self, plan: Plan) {
-        let wipes = matches!(plan, Plan::Strike(kind) if kind.destroys());
-        let stores = 0..self.world.outside.stores.len();
+    fn run_nemesis(&mut self, plan: Plan) {
+        let wipes = matches!(plan, Plan::Inject(kind) if kind.destroys());
+        let stores = 0..self.world.harness.stores.len();
         let mut leaders: Vec<MachineId> =
             stores.clone().filter(|&machine| self.leads(machine)).collect();
-        if self.world.outside.has_group() && self.world.scheduler().is_some() {
-            leaders.push(self.world.outside.scheduler());
+        if self.world.harness.has_group() && self.world.scheduler().is_some() {
+            leaders.push(self.world.harness.scheduler());
         }
         let view = View {
             leaders,
-            spare: stores.filter(|&machine| wipes && self.survives(machine)).collect(),
-            schedulers: self.world.outside.schedulers(),
+            spare: stores.filter(|&machine| wipes && self.tolerates_loss_of(machine)).collect(),
+            schedulers: self.world.harness.schedulers(),
         };
         match self.nemesis.act(&mut self.world, &view, plan) {
-            Blow::Nothing => {}
-            Blow::GoesBack(machine) => self.world.go_back(machine),
-            Blow::Copied(machine) => self.copies.make(&mut self.world, machine),
-            Blow::DiskLost(machine) => {
-                let (old, now) = (self.world.outside.stores[machine], self.world.now());
-                self.world.outside.stores[machine] = self.placement.replace(old, now);
+            FollowUp::Nothing => {}
+            FollowUp::RollBackDisk(machine) => self.world.roll_back_scheduler(machine),
+            FollowUp::CloneDisk(machine) => self.copies.make(&mut self.world, machine),
+            FollowUp::DiskLost(machine) => {
+                let (old, now) = (self.world.harness.stores[machine], self.world.now());
+                self.world.harness.stores[machine] = self.placement.replace(old, now);
             }
-            Blow::ApplierStalls(machine, lasts) => {
+            FollowUp::ApplierStalls(machine, lasts) => {
                 let until = self.world.now() + lasts;
                 self.world.with(machine, |process, _| process.stall_applier(until));
             }
@@ -361,27 +367,31 @@ impl Cluster {
     /// phase.
     fn replace_scheduler(&mut self) {
         let is_away = |machine| self.dead.contains(&machine);
-        if !self.world.outside.members.replaced().is_some_and(is_away) {
-            let share = LOOK_EVERY as f64 / self.options.replace_every as f64;
+        if !self.world.harness.members.replaced().is_some_and(is_away) {
+            let share = CHECK_INTERVAL as f64 / self.options.replace_every as f64;
             let may_begin = self.phase == Phase::Chaos && self.rng.chance(share);
             self.world.replace_scheduler(may_begin, &mut self.rng);
         }
     }
 
     /// Handles the scheduler's response to a registration request.
-    fn is_told(&mut self, claimant: Claimant, joined: Result<(), Error>) -> Verdict {
-        let Claimant { store, machine, is_copy } = claimant;
+    fn on_registration_response(
+        &mut self,
+        registrant: Registrant,
+        joined: Result<(), Error>,
+    ) -> Verdict {
+        let Registrant { store, machine, is_copy } = registrant;
         match joined {
-            Err(_) if is_copy => self.copies.are_refused(claimant),
+            Err(_) if is_copy => self.copies.on_rejected(registrant),
             Ok(()) if !is_copy => {
-                let lives_there = self.world.outside.stores[machine] == store;
+                let is_current = self.world.harness.stores[machine] == store;
                 let is_off = self.world.process(machine).is_none() && !self.dead.contains(&machine);
-                if lives_there && is_off {
+                if is_current && is_off {
                     self.world.open(machine);
                 }
             }
             joined => {
-                let details = format!("{claimant:?}: {joined:?}");
+                let details = format!("{registrant:?}: {joined:?}");
                 return Err(Violation::new("stores register and clones are rejected", details));
             }
         }
@@ -409,15 +419,16 @@ impl Cluster {
     /// - No log contains an unapplied conf change, and all peers agree on their region's epoch.
     /// - The scheduler is not recovering from a rollback, for which it needs a report from every
     ///   store.
-    fn survives(&self, machine: MachineId) -> bool {
-        let stores = &self.world.outside.stores;
+    fn tolerates_loss_of(&self, machine: MachineId) -> bool {
+        let stores = &self.world.harness.stores;
         let gone = stores[machine];
         // A frozen process may still have an admin request queued.
-        let is_awake =
-            |machine| self.world.process(machine).is_some() && self.world.rest(machine).is_none();
-        if !self.placement.spares_all_but(&self.world, gone)
+        let is_awake = |machine| {
+            self.world.process(machine).is_some() && self.world.freeze_scope(machine).is_none()
+        };
+        if !self.placement.others_are_healthy(&self.world, gone)
             || !(0..self.world.len()).filter(|machine| !self.dead.contains(machine)).all(is_awake)
-            || self.world.outside.is_old
+            || self.world.harness.is_rolled_back
         {
             return false;
         }
@@ -453,37 +464,37 @@ impl Cluster {
 
     // Phase transitions.
 
-    fn begin_living(&mut self) {
+    fn begin_survivors(&mut self) {
         self.heal();
         self.boot_all();
         // A scheduler group tolerates the loss of one member.
-        if self.world.outside.has_group() && self.rng.chance(0.5) {
+        if self.world.harness.has_group() && self.rng.chance(0.5) {
             let any =
-                self.world.outside.stores.len() + index(&mut self.rng, self.options.schedulers);
+                self.world.harness.stores.len() + index(&mut self.rng, self.options.schedulers);
             // If a member is being replaced, it must be the one to go down, because the group may
             // already be without it.
-            let machine = self.world.outside.members.replaced().unwrap_or(any);
+            let machine = self.world.harness.members.replaced().unwrap_or(any);
             self.world.crash(machine);
             self.dead.insert(machine);
         }
         // Pick a store to take down once the cluster can tolerate it.
         if self.rng.chance(0.6) {
-            self.leaving = Some(index(&mut self.rng, self.world.outside.stores.len()));
+            self.leaving = Some(index(&mut self.rng, self.world.harness.stores.len()));
         }
-        for machine in 0..self.world.outside.stores.len() {
+        for machine in 0..self.world.harness.stores.len() {
             self.world.input(machine, Event::Store(Box::new(Input::ReportAll)).into());
         }
-        (self.world.outside.obeys, self.world.outside.is_calm) = (true, true);
-        self.demand();
-        self.phase = Phase::Living;
+        (self.world.harness.executes_operators, self.world.harness.faults_ended) = (true, true);
+        self.require_progress();
+        self.phase = Phase::Survivors;
         self.deadline = self.world.now() + self.options.liveness_bound();
     }
 
     /// Picks the keys that the liveness check must write and read.
-    fn demand(&mut self) {
+    fn require_progress(&mut self) {
         let mut keys: Vec<usize> = (0..self.options.keys).collect();
         shuffle(&mut self.rng, &mut keys);
-        keys.truncate(DEMANDED);
+        keys.truncate(LIVENESS_KEYS);
         // Include at least one key from each region.
         let names = self.clients.names();
         let of_regions: Vec<usize> = self
@@ -492,8 +503,8 @@ impl Cluster {
             .iter()
             .filter_map(|known| names.iter().position(|name| known.region.range.contains(name)))
             .collect();
-        self.clients.demand(keys.into_iter().chain(of_regions));
-        self.txns.demand(&mut self.world);
+        self.clients.require_keys(keys.into_iter().chain(of_regions));
+        self.txns.require_progress(&mut self.world);
     }
 
     /// Takes a machine out of service by crashing it, isolating it or stalling its disk.
@@ -513,7 +524,7 @@ impl Cluster {
         self.nemesis.end(&mut self.world, &self.swarm);
         for machine in 0..self.world.len() {
             self.world.with(machine, |process, _| process.stall_applier(0));
-            if self.world.disk(machine).files.is_doomed() {
+            if self.world.disk(machine).files.is_faulty() {
                 self.world.crash(machine);
             }
         }
@@ -534,13 +545,14 @@ impl Cluster {
 
     /// Permanently loses at least half of the stores, which costs most regions their quorum.
     fn lose_majorities(&mut self) -> Verdict {
-        let stores = self.world.outside.stores.clone();
+        let stores = self.world.harness.stores.clone();
         let mut machines: Vec<MachineId> = (0..stores.len()).collect();
         shuffle(&mut self.rng, &mut machines);
         let lost = machines.len().div_ceil(2).max(index(&mut self.rng, machines.len()));
-        let left = machines.split_off(lost).into_iter().map(|machine| stores[machine]).collect();
+        let survivors =
+            machines.split_off(lost).into_iter().map(|machine| stores[machine]).collect();
         let has_replica = |(_, region): &(MachineId, Region)| {
-            region.peers.iter().any(|peer| BTreeSet::contains(&left, &peer.store_id))
+            region.peers.iter().any(|peer| BTreeSet::contains(&survivors, &peer.store_id))
         };
         if !self.world.regions().values().all(has_replica) {
             // Some data is about to be lost, so check the client histories now.
@@ -552,7 +564,7 @@ impl Cluster {
             self.placement.forget(stores[machine]);
         }
         count("majorities_lost");
-        self.recovery = Recovery::with(left);
+        self.recovery = Recovery::with(survivors);
         self.phase = Phase::Loss;
         self.deadline = self.world.now() + self.options.liveness_bound();
         Ok(())
@@ -560,29 +572,29 @@ impl Cluster {
 
     /// Returns true if a process is running on every machine. A store cannot register and start
     /// until there is a scheduler leader.
-    fn is_everybody_there(&self) -> bool {
+    fn all_running(&self) -> bool {
         (0..self.world.len()).all(|machine| self.world.process(machine).is_some())
     }
 
     /// Advances to the next phase if the current one has reached its goal.
-    fn look(&mut self) -> Verdict {
+    fn check_phase(&mut self) -> Verdict {
         match self.phase {
-            Phase::Living => {
+            Phase::Survivors => {
                 // Take the chosen store down as soon as the cluster can tolerate it.
                 if let Some(machine) = self.leaving
-                    && self.survives(machine)
+                    && self.tolerates_loss_of(machine)
                 {
                     self.leaving = None;
                     self.leave(machine);
-                    self.demand();
+                    self.require_progress();
                 } else if self.clients.unserved() == 0
                     && self.txns.unserved().is_empty()
-                    && self.placement.is_content(&self.world)
+                    && self.placement.is_fully_replicated(&self.world)
                 {
                     self.begin_all();
                 }
             }
-            Phase::All if self.is_everybody_there() && self.world.what_differs().is_none() => {
+            Phase::All if self.all_running() && self.world.find_divergence().is_none() => {
                 match self.options.loses_majorities {
                     true => self.lose_majorities()?,
                     false => self.phase = Phase::Done,
@@ -591,8 +603,8 @@ impl Cluster {
             Phase::Loss => {
                 let is_over = self.recovery.step(&mut self.world);
                 if is_over
-                    && self.placement.is_content(&self.world)
-                    && self.world.what_differs().is_none()
+                    && self.placement.is_fully_replicated(&self.world)
+                    && self.world.find_divergence().is_none()
                 {
                     self.phase = Phase::Done;
                 } else if self.rng.chance(0.02) {

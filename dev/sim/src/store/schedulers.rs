@@ -4,37 +4,37 @@
 //! Stores and the admin always contact the most recent leader. Clients sometimes contact a random
 //! member, which may be a stale leader. A follower forwards the request to the leader.
 
-use scheduler::{Order, Scheduler};
+use scheduler::{DispatchedStep, Scheduler};
 use types::Region;
 
 use super::{
-    machine::{Hands, Process, goes_on},
+    harness::Harness,
+    machine::{Process, ProcessContext, check_scheduler_result},
     operators,
-    outside::Outside,
     world::World,
 };
 use crate::{
-    scheduler::{self as machine, Input, Question, SchedulerProcess, Surroundings},
+    scheduler::{self as machine, CoreRequest, Input, SchedulerEnv, SchedulerProcess},
     world::{Disk, MachineId},
 };
 
-impl Surroundings for Process {
-    fn deliver(order: Order, hands: &mut Hands<'_>) {
-        operators::deliver(order, hands);
+impl SchedulerEnv for Process {
+    fn deliver(order: DispatchedStep, context: &mut ProcessContext<'_>) {
+        operators::deliver(order, context);
     }
 
-    fn home_of(member: u64, outside: &Outside) -> MachineId {
-        outside.members.home_of(member)
+    fn machine_of(member: u64, harness: &Harness) -> MachineId {
+        harness.members.machine_of(member)
     }
 
-    fn is_calm(outside: &Outside) -> bool {
-        outside.is_calm
+    fn faults_ended(harness: &Harness) -> bool {
+        harness.faults_ended
     }
 
-    fn is_led(hands: &mut Hands<'_>) {
-        hands.line(|| "becomes scheduler leader".to_owned());
-        let machine = hands.machine();
-        hands.outside.is_led_by(machine);
+    fn on_leader_ready(context: &mut ProcessContext<'_>) {
+        context.line(|| "becomes scheduler leader".to_owned());
+        let machine = context.machine();
+        context.harness.set_scheduler_leader(machine);
     }
 }
 
@@ -42,8 +42,9 @@ impl World {
     /// Starts a scheduler process from the state on the machine's disk.
     pub(super) fn open_scheduler(&mut self, machine: MachineId) -> scheduler::Result<Process> {
         let rng = self.fork_rng(machine);
-        let schedule = self.outside.options.schedule.clone();
-        let member = self.outside.members.on(machine).expect("machine should host a scheduler member");
+        let schedule = self.harness.options.schedule.clone();
+        let member =
+            self.harness.members.on(machine).expect("machine should host a scheduler member");
         // Enable id and TSO recovery, because the disk may have been rolled back.
         let settings = machine::settings(member, schedule, true, rng);
         let now = machine::now(self.monotonic(machine), self.wall(machine));
@@ -52,7 +53,7 @@ impl World {
     }
 
     fn schedulers(&self) -> impl Iterator<Item = Option<&SchedulerProcess<Process>>> {
-        self.outside.schedulers().map(|machine| match self.process(machine)? {
+        self.harness.schedulers().map(|machine| match self.process(machine)? {
             Process::Scheduler(scheduler) => Some(&**scheduler),
             Process::Store(_) => None,
         })
@@ -60,7 +61,7 @@ impl World {
 
     /// Returns the scheduler leader's process, if there is a leader.
     pub(super) fn leading_scheduler(&self) -> Option<&SchedulerProcess<Process>> {
-        match self.process(self.outside.scheduler())? {
+        match self.process(self.harness.scheduler())? {
             Process::Scheduler(scheduler) if scheduler.serves() => Some(scheduler),
             _ => None,
         }
@@ -72,50 +73,52 @@ impl World {
     }
 
     /// Sends a request to the scheduler leader.
-    pub(super) fn ask(&mut self, question: Question<Process>) {
-        self.reach(0, self.outside.scheduler(), Input::ForLeader(question).into());
+    pub(super) fn call_scheduler(&mut self, request: CoreRequest<Process>) {
+        self.schedule_input(0, self.harness.scheduler(), Input::ForLeader(request).into());
     }
 
     /// Sends a request to a scheduler member that may not be the leader.
-    pub(super) fn ask_any(&mut self, question: Question<Process>) {
-        let scheduler = self.outside.some_scheduler();
-        self.reach(0, scheduler, Input::Question(question).into());
+    pub(super) fn call_any_scheduler(&mut self, request: CoreRequest<Process>) {
+        let scheduler = self.harness.some_scheduler();
+        self.schedule_input(0, scheduler, Input::CoreRequest(request).into());
     }
 
     /// Makes the scheduler leader transfer its leadership to another member.
-    pub(super) fn hand_scheduler_over(&mut self) {
-        self.with(self.outside.scheduler(), |process, hands| {
+    pub(super) fn transfer_scheduler_leader(&mut self) {
+        self.with(self.harness.scheduler(), |process, context| {
             if let Process::Scheduler(scheduler) = process {
-                let done = scheduler.hand_over(hands);
-                goes_on(done, hands);
+                let done = scheduler.transfer_leader(context);
+                check_scheduler_result(done, context);
             }
         });
     }
 
     /// Returns true if no scheduler member has deferred responses.
-    pub(super) fn have_schedulers_said_all(&self) -> bool {
-        self.schedulers().flatten().all(SchedulerProcess::has_said_all)
+    pub(super) fn schedulers_have_no_deferred(&self) -> bool {
+        self.schedulers().flatten().all(SchedulerProcess::has_no_deferred)
     }
 
     /// Returns how the scheduler's view differs from `regions`, or how its members differ from each
     /// other. Returns `None` if they all agree.
-    pub(super) fn what_schedulers_miss<'a>(
+    pub(super) fn find_scheduler_divergence<'a>(
         &self,
         regions: impl Iterator<Item = &'a Region>,
     ) -> Option<String> {
         let Some(leading) = self.scheduler() else { return Some("no scheduler leader".to_owned()) };
-        if let Some(machine) = self.outside.members.replaced() {
+        if let Some(machine) = self.harness.members.replaced() {
             return Some(format!("scheduler member on m{machine} is still being replaced"));
         }
         let known = self.regions_known();
         if !known.iter().map(|known| &known.region).eq(regions) {
             return Some(format!("scheduler's regions differ from the stores': {known:?}"));
         }
-        for (scheduler, machine) in self.schedulers().zip(self.outside.schedulers()) {
+        for (scheduler, machine) in self.schedulers().zip(self.harness.schedulers()) {
             let Some(scheduler) = scheduler else { return Some(format!("m{machine} is down")) };
             let core = scheduler.core();
             if core.position() != leading.position() || core.snapshot() != leading.snapshot() {
-                return Some(format!("state of the scheduler member on m{machine} differs from the leader's"));
+                return Some(format!(
+                    "state of the scheduler member on m{machine} differs from the leader's"
+                ));
             }
         }
         None

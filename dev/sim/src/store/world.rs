@@ -7,25 +7,25 @@ use scheduler::RegionInfo;
 use types::{Bytes, KeyRange, Peer, Region, RegionEpoch, RegionId, StoreId};
 
 use super::{
-    judge::{Pairs, pairs},
+    harness::{Harness, Outcome},
+    invariants::{Pairs, pairs},
     machine::Process,
     operators,
-    outside::{Fate, Outside},
     process::{Event, StoreProcess},
 };
 use crate::{
     counts::count,
     scheduler::Input,
     swarm::SECOND,
-    world::{Disk, MachineId, Rest, Time},
+    world::{Disk, FreezeScope, MachineId, Time},
 };
 
 /// How long the TSO window saved in a copy of the scheduler's disk may still cover new timestamps.
-const COVERED: Time = 4 * SECOND;
+const TSO_WINDOW: Time = 4 * SECOND;
 
 /// A timestamp that is more than this many milliseconds ahead of the last persisted one indicates a
 /// clock jump.
-const JUMP: u64 = 30_000;
+const CLOCK_JUMP_MS: u64 = 30_000;
 
 /// A world with the store machines first, followed by the scheduler machines.
 pub(super) type World = crate::world::World<Process>;
@@ -36,19 +36,19 @@ impl World {
     pub(super) fn boot(&mut self, machine: MachineId) {
         match self.process(machine) {
             Some(_) => {}
-            None if self.outside.members.on(machine).is_some() => self.open(machine),
+            None if self.harness.members.on(machine).is_some() => self.open(machine),
             // This scheduler machine has not joined the group yet.
-            None if self.outside.schedulers().contains(&machine) => {}
-            None => self.want_place(machine),
+            None if self.harness.schedulers().contains(&machine) => {}
+            None => self.register(machine),
         }
     }
 
     /// Starts the machine's process from the state on its disk.
     pub(super) fn open(&mut self, machine: MachineId) {
-        let opened = match self.outside.stores.get(machine) {
+        let opened = match self.harness.stores.get(machine) {
             Some(&store_id) => {
                 let (now, rng) = (self.monotonic(machine), self.fork_rng(machine));
-                StoreProcess::open(store_id, self.disk(machine), &self.outside, now, rng)
+                StoreProcess::open(store_id, self.disk(machine), &self.harness, now, rng)
                     .map(|store| (Process::Store(Box::new(store)), Event::Started.into()))
                     .map_err(|error| error.to_string())
             }
@@ -60,10 +60,10 @@ impl World {
         match opened {
             Ok((process, begin)) => {
                 self.start(machine, process, begin);
-                self.outside.waiting.remove(&machine);
+                self.harness.waiting.remove(&machine);
             }
             Err(error) => {
-                self.outside.judge.fails("process starts", format!("m{machine}: {error}"));
+                self.harness.checker.fail("process starts", format!("m{machine}: {error}"));
             }
         }
     }
@@ -75,25 +75,29 @@ impl World {
     /// persisted timestamps must also include any recent clock jump. A store serves no requests at
     /// timestamps after a jump until it has persisted one, so a client could not have used such a
     /// timestamp yet.
-    pub(super) fn go_back(&mut self, machine: MachineId) {
-        let Some((made, mut disks)) = self.outside.old_disk.take() else {
-            self.outside.old_disk = Some((self.now(), self.disk_mut(machine).copy()));
+    pub(super) fn roll_back_scheduler(&mut self, machine: MachineId) {
+        let Some((made, mut disks)) = self.harness.old_disk.take() else {
+            self.harness.old_disk = Some((self.now(), self.disk_mut(machine).copy()));
             return;
         };
-        let Outside { stores, recorded, is_old, is_new_since, .. } = &self.outside;
-        let since = made.max(*is_new_since) + COVERED;
-        let latest = self.outside.judge.latest_timestamp().physical_ms();
+        let Harness {
+            stores, recorded, is_rolled_back: is_old, recovered_at: is_new_since, ..
+        } = &self.harness;
+        let since = made.max(*is_new_since) + TSO_WINDOW;
+        let latest = self.harness.checker.latest_timestamp().physical_ms();
         let is_recorded = |store| {
             let recorded = recorded.get(store);
-            recorded.is_some_and(|&(asked, ts)| since < asked && latest <= ts.physical_ms() + JUMP)
+            recorded.is_some_and(|&(requested_at, ts)| {
+                since < requested_at && latest <= ts.physical_ms() + CLOCK_JUMP_MS
+            })
         };
         if !is_old && stores.iter().all(is_recorded) {
             *self.disk_mut(machine) = disks.copy();
-            self.outside.is_old = true;
-            self.outside.judge.forgets_ids();
+            self.harness.is_rolled_back = true;
+            self.harness.checker.on_scheduler_rollback();
             count("old_disks_put_back");
         }
-        self.outside.old_disk = Some((made, disks));
+        self.harness.old_disk = Some((made, disks));
     }
 
     /// Returns the store that is running on `machine`, if any.
@@ -113,7 +117,7 @@ impl World {
     /// Returns the regions as the scheduler sees them, or none if there is no scheduler leader.
     pub(super) fn regions_known(&self) -> Vec<Arc<RegionInfo>> {
         let regions = self.scheduler().and_then(|core| core.scan_regions(&KeyRange::all(), 0).ok());
-        regions.map(|answer| answer.value).unwrap_or_default()
+        regions.map(|response| response.value).unwrap_or_default()
     }
 
     /// Returns the region that contains `key` and its leader, as the scheduler sees them.
@@ -123,14 +127,14 @@ impl World {
     }
 
     /// Sends an admin request from the scheduler's machine to the region's peer on `store`.
-    pub(super) fn order(
+    pub(super) fn send_admin_request(
         &mut self,
         store: StoreId,
         region: (RegionId, RegionEpoch),
         kind: RequestKind,
     ) {
-        self.with(self.outside.scheduler(), |_, hands| {
-            operators::order(store, region, kind, hands)
+        self.with(self.harness.scheduler(), |_, context| {
+            operators::send_admin_request(store, region, kind, context)
         });
     }
 
@@ -141,14 +145,16 @@ impl World {
         delay: Time,
         store: StoreId,
         request: Request,
-        wanted: Option<KeyRange>,
+        read_range: Option<KeyRange>,
     ) {
-        if let Some(range) = wanted {
-            self.outside.wanted.insert(request.token, range);
+        if let Some(range) = read_range {
+            self.harness.read_ranges.insert(request.token, range);
         }
-        match self.outside.machine_of(store) {
-            Some(machine) => self.reach(delay, machine, Event::Request(Box::new(request)).into()),
-            None => self.outside.answer(request.token, Fate::Unheard),
+        match self.harness.machine_of(store) {
+            Some(machine) => {
+                self.schedule_input(delay, machine, Event::Request(Box::new(request)).into())
+            }
+            None => self.harness.respond(request.token, Outcome::Undelivered),
         }
     }
 
@@ -156,11 +162,11 @@ impl World {
     /// polled.
     pub(super) fn poll(&mut self, machine: MachineId) -> bool {
         let is_due = self.store(machine).is_some_and(StoreProcess::is_woken)
-            && self.rest(machine) != Some(Rest::Whole);
+            && self.freeze_scope(machine) != Some(FreezeScope::Process);
         if is_due {
-            self.with(machine, |process, hands| {
+            self.with(machine, |process, context| {
                 if let Process::Store(store) = process {
-                    store.poll(hands);
+                    store.poll(context);
                 }
             });
         }

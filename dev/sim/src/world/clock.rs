@@ -17,28 +17,32 @@ impl MachineClock {
     /// Creates a clock that reads `offset` at the start of the run and gains `rate_ppm`
     /// microseconds per second.
     pub fn new(offset: u64, rate_ppm: i32, wall_offset: i64) -> MachineClock {
-        assert!((-500_000..=500_000).contains(&rate_ppm), "clock drift out of range: {rate_ppm} ppm");
+        assert!(
+            (-500_000..=500_000).contains(&rate_ppm),
+            "clock drift out of range: {rate_ppm} ppm"
+        );
         MachineClock { offset, rate_ppm, wall_offset }
     }
 
     /// Returns the monotonic reading at `now`. It never decreases.
     pub fn monotonic(&self, now: Time) -> u64 {
         let gained = i128::from(now) * i128::from(self.rate_ppm) / 1_000_000;
-        let passed = i128::from(now) + gained;
-        self.offset + u64::try_from(passed).expect("elapsed time should not be negative")
+        let elapsed = i128::from(now) + gained;
+        self.offset + u64::try_from(elapsed).expect("elapsed time should not be negative")
     }
 
     /// Returns the wall clock reading at `now`, in microseconds. It may jump in either direction.
     pub fn wall(&self, now: Time) -> i64 {
-        let monotonic = i64::try_from(self.monotonic(now)).expect("clock reading should fit in i64");
+        let monotonic =
+            i64::try_from(self.monotonic(now)).expect("clock reading should fit in i64");
         monotonic + self.wall_offset
     }
 
     /// Returns the virtual time that this clock needs to advance by `local` microseconds. It rounds
     /// up, so that timers never fire early.
     pub fn world_duration(&self, local: u64) -> Time {
-        let rate =
-            u128::try_from(1_000_000 + i64::from(self.rate_ppm)).expect("clock rate should be positive");
+        let rate = u128::try_from(1_000_000 + i64::from(self.rate_ppm))
+            .expect("clock rate should be positive");
         let world = (u128::from(local) * 1_000_000).div_ceil(rate);
         u64::try_from(world).expect("timer duration should fit in u64") + 1
     }
@@ -54,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fast_clock_gains_and_a_slow_one_loses() {
+    fn clock_drifts_at_its_rate() {
         let fast = MachineClock::new(100, 50_000, 0);
         let slow = MachineClock::new(0, -50_000, 0);
         assert_eq!(fast.monotonic(1_000_000), 100 + 1_050_000);
@@ -62,21 +66,21 @@ mod tests {
     }
 
     #[test]
-    fn a_timer_never_fires_before_its_clock_says_so() {
+    fn timer_never_fires_early() {
         for rate in [-50_000, -1, 0, 1, 33_333, 50_000] {
             let clock = MachineClock::new(7, rate, 0);
             for local in [1, 10, 999, 100_000, 12_345_678] {
                 for start in [0, 1, 12_345] {
                     let end = start + clock.world_duration(local);
-                    let passed = clock.monotonic(end) - clock.monotonic(start);
-                    assert!(local <= passed && passed <= local + 4, "{rate} {local} {passed}");
+                    let elapsed = clock.monotonic(end) - clock.monotonic(start);
+                    assert!(local <= elapsed && elapsed <= local + 4, "{rate} {local} {elapsed}");
                 }
             }
         }
     }
 
     #[test]
-    fn the_date_jumps_alone() {
+    fn wall_clock_jump_leaves_monotonic_clock_unchanged() {
         let mut clock = MachineClock::new(0, 0, 5);
         let before = clock.monotonic(10);
         clock.jump_wall(-3_600_000_000);

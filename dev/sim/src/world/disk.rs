@@ -37,7 +37,7 @@ pub trait Disk: Sized {
     fn crash(&mut self);
 
     /// Simulates a process exit without a power loss. All writes survive unless the disk is faulty.
-    fn outlive(&mut self);
+    fn on_process_exit(&mut self);
 
     /// Returns a copy of the disk in its current state.
     fn copy(&mut self) -> Self;
@@ -52,14 +52,14 @@ pub struct Files {
     stalled_until: Time,
     /// The maximum total size of all files, in bytes.
     capacity: Option<u64>,
-    is_doomed: bool,
+    is_faulty: bool,
 }
 
 impl Files {
     /// Creates an empty file system.
     pub fn new(options: DiskOptions, rng: Rng) -> Files {
-        let (stalled_until, capacity, is_doomed) = (0, None, false);
-        Files { fs: SimFs::new(), options, rng, stalled_until, capacity, is_doomed }
+        let (stalled_until, capacity, is_faulty) = (0, None, false);
+        Files { fs: SimFs::new(), options, rng, stalled_until, capacity, is_faulty }
     }
 
     /// Returns an empty file system with the same latency model.
@@ -102,29 +102,29 @@ impl Files {
 
     /// Makes an fsync fail after `successes` more successful ones.
     pub fn fail_sync(&mut self, successes: u64) {
-        self.is_doomed = true;
+        self.is_faulty = true;
         self.fs.fail_sync(successes);
     }
 
     /// Cuts the power during the operation that follows the next `operations` operations.
     pub fn cut_power_after(&mut self, operations: u64) {
-        self.is_doomed = true;
+        self.is_faulty = true;
         self.fs.cut_power_after(operations);
     }
 
     /// Returns true if a fault was injected, so that I/O errors are expected.
-    pub fn is_doomed(&self) -> bool {
-        self.is_doomed
+    pub fn is_faulty(&self) -> bool {
+        self.is_faulty
     }
 
     /// Limits the free space to `free_space` bytes. `None` removes the limit.
-    pub fn set_room(&mut self, room: Option<u64>) {
-        self.capacity = room.map(|room| self.used(Path::new("/")) + room);
+    pub fn set_free_space(&mut self, free_space: Option<u64>) {
+        self.capacity = free_space.map(|free_space| self.used(Path::new("/")) + free_space);
         self.fs.set_capacity(self.capacity);
     }
 
     /// Returns true if a free space limit is in effect.
-    pub fn is_short(&self) -> bool {
+    pub fn is_space_limited(&self) -> bool {
         self.capacity.is_some()
     }
 
@@ -132,7 +132,7 @@ impl Files {
     pub fn crash(&mut self) {
         self.fs = self.fs.crash(&mut self.rng);
         self.fs.set_capacity(self.capacity);
-        (self.stalled_until, self.is_doomed) = (0, false);
+        (self.stalled_until, self.is_faulty) = (0, false);
     }
 
     /// Returns a crash-consistent copy of the files.
@@ -142,8 +142,8 @@ impl Files {
     }
 
     /// Returns the total size of all files under `dir`, recursively.
-    fn used(&self, folder: &Path) -> u64 {
-        let paths = self.fs.list(folder).unwrap_or_default();
+    fn used(&self, dir: &Path) -> u64 {
+        let paths = self.fs.list(dir).unwrap_or_default();
         let size = |path: &Path| self.fs.open(path).and_then(|file| file.len());
         paths.iter().map(|path| size(path).unwrap_or_else(|_| self.used(path))).sum()
     }
@@ -167,8 +167,8 @@ impl Disk for Files {
         self.crash();
     }
 
-    fn outlive(&mut self) {
-        if self.is_doomed {
+    fn on_process_exit(&mut self) {
+        if self.is_faulty {
             self.crash();
         }
     }

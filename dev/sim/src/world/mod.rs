@@ -50,7 +50,7 @@ pub trait Node: Sized {
     type Disk: Disk;
     /// State outside the machines that every process can report to, such as checkers and waiting
     /// clients.
-    type Outside;
+    type Harness;
     /// An event that the scenario handles, outside any machine.
     type Action: Debug;
 
@@ -59,9 +59,9 @@ pub trait Node: Sized {
 
     /// Handles an input while the process is frozen. A returned input is queued until the process
     /// resumes.
-    fn asleep(
+    fn handle_frozen(
         &mut self,
-        _rest: Rest,
+        _scope: FreezeScope,
         input: Self::Input,
         _context: &mut Context<'_, Self>,
     ) -> Option<Self::Input> {
@@ -73,32 +73,32 @@ pub trait Node: Sized {
 
     /// Called when an input cannot be delivered. A returned input is passed to the sending process,
     /// if there is one.
-    fn unheard(_input: Self::Input, _outside: &mut Self::Outside) -> Option<Self::Input> {
+    fn undelivered(_input: Self::Input, _harness: &mut Self::Harness) -> Option<Self::Input> {
         None
     }
 }
 
 /// The part of a process that is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rest {
+pub enum FreezeScope {
     /// The entire process, as with SIGSTOP.
-    Whole,
+    Process,
     /// Only the core's thread. Reader threads keep running.
     Core,
 }
 
 /// Identifies one process from start to exit. A restarted process gets a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Life {
+pub struct ProcessId {
     /// The machine that the process runs on.
     pub machine: MachineId,
     number: u64,
 }
 
 enum Event<N: Node> {
-    Input { to: MachineId, life: Option<Life>, input: N::Input },
-    Message { from: Life, to: MachineId, message: N::Message },
-    Thaw(Life),
+    Input { to: MachineId, pid: Option<ProcessId>, input: N::Input },
+    Message { from: ProcessId, to: MachineId, message: N::Message },
+    Thaw(ProcessId),
     Later(Box<dyn FnOnce()>),
     Action(N::Action),
 }
@@ -112,26 +112,26 @@ pub struct Context<'a, N: Node> {
     /// The simulated network.
     pub network: &'a mut Network,
     /// The shared state outside the machines.
-    pub outside: &'a mut N::Outside,
+    pub harness: &'a mut N::Harness,
     /// The event trace.
     pub trace: &'a mut Trace,
-    life: Life,
+    pid: ProcessId,
     clock: MachineClock,
     now: Time,
     queue: &'a mut Queue<Event<N>>,
-    ends: &'a mut bool,
-    rests_for: &'a mut Option<Time>,
+    stop_requested: &'a mut bool,
+    freeze_for: &'a mut Option<Time>,
 }
 
 impl<N: Node> Context<'_, N> {
     /// Returns the id of this process.
-    pub fn life(&self) -> Life {
-        self.life
+    pub fn pid(&self) -> ProcessId {
+        self.pid
     }
 
     /// Returns the machine that the process runs on.
     pub fn machine(&self) -> MachineId {
-        self.life.machine
+        self.pid.machine
     }
 
     /// Returns the machine's monotonic clock reading, in microseconds.
@@ -153,20 +153,20 @@ impl<N: Node> Context<'_, N> {
     /// Sends a message, which may be lost, delayed or duplicated.
     pub fn send(&mut self, to: MachineId, message: N::Message) {
         self.trace.note(message.number());
-        for time in self.network.send(self.now, self.life.machine, to) {
-            self.arrives(time, to, message.clone());
+        for time in self.network.send(self.now, self.pid.machine, to) {
+            self.deliver_at(time, to, message.clone());
         }
     }
 
     /// Schedules a message from this process to arrive at `time`. It is dropped if the link is
     /// blocked at that time.
-    pub fn arrives(&mut self, time: Time, to: MachineId, message: N::Message) {
-        self.queue.schedule(time, Event::Message { from: self.life, to, message });
+    pub fn deliver_at(&mut self, time: Time, to: MachineId, message: N::Message) {
+        self.queue.schedule(time, Event::Message { from: self.pid, to, message });
     }
 
     /// Schedules an input for this process after `delay`.
     pub fn after(&mut self, delay: Time, input: N::Input) {
-        self.tell(delay, self.life, input);
+        self.notify(delay, self.pid, input);
     }
 
     /// Schedules an input for this process after `delay`, as measured by the machine's own clock.
@@ -176,30 +176,30 @@ impl<N: Node> Context<'_, N> {
 
     /// Schedules an input for process `pid` after `delay`. The input is dropped if that process has
     /// exited by then.
-    pub fn tell(&mut self, delay: Time, life: Life, input: N::Input) {
-        let event = Event::Input { to: life.machine, life: Some(life), input };
+    pub fn notify(&mut self, delay: Time, pid: ProcessId, input: N::Input) {
+        let event = Event::Input { to: pid.machine, pid: Some(pid), input };
         self.queue.schedule(self.now + delay, event);
     }
 
     /// Schedules an input after `delay` for whichever process is then running on machine `to`.
-    pub fn reach(&mut self, delay: Time, to: MachineId, input: N::Input) {
-        self.queue.schedule(self.now + delay, Event::Input { to, life: None, input });
+    pub fn schedule_input(&mut self, delay: Time, to: MachineId, input: N::Input) {
+        self.queue.schedule(self.now + delay, Event::Input { to, pid: None, input });
     }
 
     /// Makes the process exit after the current input, for example because an fsync failed. The
     /// scenario may restart it.
     pub fn stop(&mut self) {
-        *self.ends = true;
+        *self.stop_requested = true;
     }
 
     /// Freezes the process for `duration` after the current input.
-    pub fn stand_still(&mut self, duration: Time) {
-        *self.rests_for = Some(duration);
+    pub fn freeze(&mut self, duration: Time) {
+        *self.freeze_for = Some(duration);
     }
 
     /// Writes a line to the text trace, if it is enabled.
-    pub fn line(&self, words: impl FnOnce() -> String) {
-        self.trace.line(self.now, || format!("  m{} {}", self.life.machine, words()));
+    pub fn line(&self, text: impl FnOnce() -> String) {
+        self.trace.line(self.now, || format!("  m{} {}", self.pid.machine, text()));
     }
 }
 
@@ -216,8 +216,8 @@ struct Machine<N: Node> {
 
 /// The state of a frozen process, which queues incoming inputs along with their senders.
 struct Frozen<N: Node> {
-    rest: Rest,
-    waiting: Vec<(Option<Life>, N::Input)>,
+    scope: FreezeScope,
+    waiting: Vec<(Option<ProcessId>, N::Input)>,
 }
 
 /// Options for building a world.
@@ -245,13 +245,13 @@ pub struct World<N: Node> {
     /// The event trace.
     pub trace: Trace,
     /// The shared state outside the machines.
-    pub outside: N::Outside,
+    pub harness: N::Harness,
     stopped: Vec<MachineId>,
 }
 
 impl<N: Node> World<N> {
     /// Creates a world in which no process is running yet.
-    pub fn new(seed: Seed, options: WorldOptions, outside: N::Outside) -> World<N> {
+    pub fn new(seed: Seed, options: WorldOptions, harness: N::Harness) -> World<N> {
         let machine = |(id, clock): (usize, &MachineClock)| Machine {
             process: None,
             starts: 0,
@@ -266,7 +266,7 @@ impl<N: Node> World<N> {
             machines: options.clocks.iter().enumerate().map(machine).collect(),
             network: Network::new(options.clocks.len(), options.network, seed.stream("network")),
             trace: Trace::new(options.text),
-            outside,
+            harness,
             stopped: Vec::new(),
         }
     }
@@ -345,8 +345,8 @@ impl<N: Node> World<N> {
     }
 
     /// Schedules an input after `delay` for whichever process is then running on machine `to`.
-    pub fn reach(&mut self, delay: Time, to: MachineId, input: N::Input) {
-        self.queue.schedule(self.now + delay, Event::Input { to, life: None, input });
+    pub fn schedule_input(&mut self, delay: Time, to: MachineId, input: N::Input) {
+        self.queue.schedule(self.now + delay, Event::Input { to, pid: None, input });
     }
 
     /// Delivers an input to a machine's process immediately.
@@ -381,7 +381,7 @@ impl<N: Node> World<N> {
     pub fn kill(&mut self, machine: MachineId) {
         self.trace.line(self.now, || format!("m{machine} is killed"));
         self.end(machine);
-        self.machines[machine].disk.outlive();
+        self.machines[machine].disk.on_process_exit();
     }
 
     /// Replaces a machine's disk with an empty one. The machine must be down.
@@ -394,13 +394,13 @@ impl<N: Node> World<N> {
 
     /// Freezes a machine's process, or part of it, for `duration`. The clock keeps running.
     /// Incoming inputs are queued and delivered in a burst when the process resumes.
-    pub fn freeze(&mut self, machine: MachineId, duration: Time, rest: Rest) {
-        let life = self.life(machine);
+    pub fn freeze(&mut self, machine: MachineId, duration: Time, scope: FreezeScope) {
+        let pid = self.pid(machine);
         let slot = &mut self.machines[machine];
         if slot.frozen.is_none() && slot.process.is_some() {
-            slot.frozen = Some(Frozen { rest, waiting: Vec::new() });
-            self.trace.line(self.now, || format!("m{machine} freezes: {rest:?}"));
-            self.queue.schedule(self.now + duration, Event::Thaw(life));
+            slot.frozen = Some(Frozen { scope, waiting: Vec::new() });
+            self.trace.line(self.now, || format!("m{machine} freezes: {scope:?}"));
+            self.queue.schedule(self.now + duration, Event::Thaw(pid));
         }
     }
 
@@ -415,8 +415,8 @@ impl<N: Node> World<N> {
     }
 
     /// Returns which part of a machine's process is frozen, if any.
-    pub fn rest(&self, machine: MachineId) -> Option<Rest> {
-        self.machines[machine].frozen.as_ref().map(|frozen| frozen.rest)
+    pub fn freeze_scope(&self, machine: MachineId) -> Option<FreezeScope> {
+        self.machines[machine].frozen.as_ref().map(|frozen| frozen.scope)
     }
 
     /// Returns the time of the next event.
@@ -430,9 +430,9 @@ impl<N: Node> World<N> {
         debug_assert!(self.now <= time, "virtual time went backwards");
         self.now = time;
         match event {
-            Event::Input { to, life, input } => {
+            Event::Input { to, pid, input } => {
                 self.trace.event(time, 1, [to as u64, input.number()]);
-                if life.is_none_or(|life| self.lives(life)) {
+                if pid.is_none_or(|pid| self.is_running(pid)) {
                     self.deliver(None, to, input);
                 }
             }
@@ -443,13 +443,13 @@ impl<N: Node> World<N> {
                 let input = N::Input::from((from.machine, message));
                 match gets_through {
                     true => self.deliver(Some(from), to, input),
-                    false => self.nobody_hears(Some(from), input),
+                    false => self.bounce(Some(from), input),
                 }
             }
-            Event::Thaw(life) => {
-                self.trace.event(time, 3, [life.machine as u64, 0]);
-                if self.lives(life) {
-                    self.thaw(life.machine);
+            Event::Thaw(pid) => {
+                self.trace.event(time, 3, [pid.machine as u64, 0]);
+                if self.is_running(pid) {
+                    self.thaw(pid.machine);
                 }
             }
             Event::Later(then) => {
@@ -457,9 +457,9 @@ impl<N: Node> World<N> {
                 then();
             }
             Event::Action(action) => {
-                let words = format!("{action:?}");
-                self.trace.event(time, 5, [fingerprint(words.as_bytes()), 0]);
-                self.trace.line(time, || words);
+                let text = format!("{action:?}");
+                self.trace.event(time, 5, [fingerprint(text.as_bytes()), 0]);
+                self.trace.line(time, || text);
                 return Some(action);
             }
         }
@@ -473,70 +473,70 @@ impl<N: Node> World<N> {
         machine: MachineId,
         act: impl FnOnce(&mut N, &mut Context<'_, N>) -> T,
     ) -> Option<T> {
-        let life = self.life(machine);
+        let pid = self.pid(machine);
         let slot = &mut self.machines[machine];
         let process = slot.process.as_mut()?;
-        let (mut ends, mut rests_for) = (false, None);
+        let (mut stop_requested, mut freeze_for) = (false, None);
         let mut context = Context {
             disk: &mut slot.disk,
             rng: &mut slot.rng,
             network: &mut self.network,
-            outside: &mut self.outside,
+            harness: &mut self.harness,
             trace: &mut self.trace,
-            life,
+            pid,
             clock: slot.clock,
             now: self.now,
             queue: &mut self.queue,
-            ends: &mut ends,
-            rests_for: &mut rests_for,
+            stop_requested: &mut stop_requested,
+            freeze_for: &mut freeze_for,
         };
         let result = act(process, &mut context);
-        if ends {
+        if stop_requested {
             self.kill(machine);
             self.stopped.push(machine);
-        } else if let Some(duration) = rests_for {
-            self.freeze(machine, duration, Rest::Whole);
+        } else if let Some(duration) = freeze_for {
+            self.freeze(machine, duration, FreezeScope::Process);
         }
         Some(result)
     }
 
     /// Returns the id of the current or most recent process on `machine`.
-    fn life(&self, machine: MachineId) -> Life {
-        Life { machine, number: self.machines[machine].starts }
+    fn pid(&self, machine: MachineId) -> ProcessId {
+        ProcessId { machine, number: self.machines[machine].starts }
     }
 
-    fn lives(&self, life: Life) -> bool {
-        let slot = &self.machines[life.machine];
-        slot.process.is_some() && slot.starts == life.number
+    fn is_running(&self, pid: ProcessId) -> bool {
+        let slot = &self.machines[pid.machine];
+        slot.process.is_some() && slot.starts == pid.number
     }
 
     /// Delivers an input to a machine. The input is queued if the process is frozen, and bounced if
     /// no process is running.
-    fn deliver(&mut self, from: Option<Life>, to: MachineId, input: N::Input) {
+    fn deliver(&mut self, from: Option<ProcessId>, to: MachineId, input: N::Input) {
         if self.machines[to].process.is_none() {
-            return self.nobody_hears(from, input);
+            return self.bounce(from, input);
         }
-        let Some(rest) = self.rest(to) else {
+        let Some(scope) = self.freeze_scope(to) else {
             self.with(to, |process, context| process.handle(input, context));
             return;
         };
         let waits = match from {
             Some(_) => Some(input),
-            None => {
-                self.with(to, |process, context| process.asleep(rest, input, context)).flatten()
-            }
+            None => self
+                .with(to, |process, context| process.handle_frozen(scope, input, context))
+                .flatten(),
         };
         if let Some(frozen) = &mut self.machines[to].frozen {
             frozen.waiting.extend(waits.map(|input| (from, input)));
         }
     }
 
-    fn nobody_hears(&mut self, from: Option<Life>, input: N::Input) {
-        if let Some(answer) = N::unheard(input, &mut self.outside)
-            && let Some(life) = from
-            && self.lives(life)
+    fn bounce(&mut self, from: Option<ProcessId>, input: N::Input) {
+        if let Some(notification) = N::undelivered(input, &mut self.harness)
+            && let Some(pid) = from
+            && self.is_running(pid)
         {
-            self.deliver(None, life.machine, answer);
+            self.deliver(None, pid.machine, notification);
         }
     }
 
@@ -546,7 +546,7 @@ impl<N: Node> World<N> {
         // Notify the senders of queued messages that they were not delivered.
         let waiting = slot.frozen.take().map(|frozen| frozen.waiting).unwrap_or_default();
         for (from, input) in waiting.into_iter().filter(|(from, _)| from.is_some()) {
-            self.nobody_hears(from, input);
+            self.bounce(from, input);
         }
     }
 }

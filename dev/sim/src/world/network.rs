@@ -182,8 +182,8 @@ impl Network {
 
 /// Samples an exponential distribution, capped at ten times its mean.
 pub(crate) fn exponential(rng: &mut Rng, mean: u64) -> u64 {
-    let drawn = -(1.0 - rng.f64()).ln() * mean as f64;
-    (drawn as u64).min(mean.saturating_mul(10))
+    let sample = -(1.0 - rng.f64()).ln() * mean as f64;
+    (sample as u64).min(mean.saturating_mul(10))
 }
 
 #[cfg(test)]
@@ -201,26 +201,26 @@ mod tests {
     }
 
     #[test]
-    fn a_healthy_link_delivers_everything_in_order() {
+    fn healthy_link_delivers_all_messages_in_order() {
         let times = arrivals(&mut network(|_| ()), 500);
         assert_eq!(times.len(), 500);
         assert!(times.is_sorted() && times[0] >= 100);
     }
 
     #[test]
-    fn messages_overtake_if_they_may() {
+    fn reordering_lets_messages_overtake() {
         assert!(!arrivals(&mut network(|options| options.reorder = 0.5), 500).is_sorted());
     }
 
     #[test]
-    fn messages_are_lost_and_doubled_about_as_often_as_said() {
+    fn loss_and_duplication_match_configured_rates() {
         let lost = arrivals(&mut network(|options| options.loss = 0.3), 2000).len();
-        let doubled = arrivals(&mut network(|options| options.duplicate = 0.3), 2000).len();
-        assert!((1300..1500).contains(&lost) && (2500..2700).contains(&doubled));
+        let duplicated = arrivals(&mut network(|options| options.duplicate = 0.3), 2000).len();
+        assert!((1300..1500).contains(&lost) && (2500..2700).contains(&duplicated));
     }
 
     #[test]
-    fn a_cut_link_is_cut_in_one_direction_also_for_what_is_under_way() {
+    fn blocked_link_is_one_way_and_drops_in_flight_messages() {
         let mut network = network(|_| ());
         network.set_blocked(0, 1, true);
         assert!(network.send(0, 0, 1).is_empty());
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clogged_link_delivers_late() {
+    fn clogged_link_delays_messages() {
         let mut network = network(|_| ());
         network.clog(0, 1, 1_000_000);
         assert!(arrivals(&mut network, 5).iter().all(|time| *time >= 1_000_000));

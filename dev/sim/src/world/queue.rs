@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn time_decides_first_and_fifo_second() {
+    fn orders_by_time_then_fifo() {
         let mut expected = vec![200];
         expected.extend(0..20);
         expected.push(100);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn random_ties_follow_the_seed() {
+    fn random_tie_break_is_deterministic_per_seed() {
         let one = drain(filled(TieBreak::Random, 1));
         assert_eq!(one, drain(filled(TieBreak::Random, 1)));
         assert_ne!(one, drain(filled(TieBreak::Random, 2)));

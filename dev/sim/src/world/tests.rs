@@ -17,10 +17,10 @@ struct Counter {
 enum Input {
     Started,
     Timer,
-    Heard(u8),
+    Received(u8),
     Written(u8),
-    Asked(u8),
-    Unheard,
+    Request(u8),
+    Undelivered,
 }
 
 impl Traced for Input {
@@ -37,7 +37,7 @@ impl Traced for u8 {
 
 impl From<(MachineId, u8)> for Input {
     fn from((_, byte): (MachineId, u8)) -> Input {
-        Input::Heard(byte)
+        Input::Received(byte)
     }
 }
 
@@ -45,7 +45,7 @@ impl Node for Counter {
     type Input = Input;
     type Message = u8;
     type Disk = Files;
-    type Outside = Vec<String>;
+    type Harness = Vec<String>;
     type Action = &'static str;
 
     fn handle(&mut self, input: Input, context: &mut Context<'_, Counter>) {
@@ -57,28 +57,28 @@ impl Node for Counter {
                 self.timers += 1;
                 context.timer(10_000, Input::Timer);
             }
-            Input::Heard(byte) => {
+            Input::Received(byte) => {
                 let latency = context.disk.latency();
                 context.after(latency, Input::Written(byte));
             }
             Input::Written(byte) => {
                 let written = context.disk.fs().replace(Path::new("/heard"), &[byte]);
                 if written.is_err() {
-                    context.outside.push(format!("m{machine} lost its disk"));
+                    context.harness.push(format!("m{machine} lost its disk"));
                     return context.stop();
                 }
                 context.send((machine + 1) % 3, byte);
             }
-            Input::Asked(byte) => {
-                context.outside.push(format!("m{machine} got request {byte}"));
+            Input::Request(byte) => {
+                context.harness.push(format!("m{machine} got request {byte}"));
                 context.send((machine + 1) % 3, byte);
             }
-            Input::Unheard => context.outside.push(format!("m{machine} failed to deliver")),
+            Input::Undelivered => context.harness.push(format!("m{machine} failed to deliver")),
         }
     }
 
-    fn unheard(input: Input, _outside: &mut Vec<String>) -> Option<Input> {
-        matches!(input, Input::Heard(_)).then_some(Input::Unheard)
+    fn undelivered(input: Input, _harness: &mut Vec<String>) -> Option<Input> {
+        matches!(input, Input::Received(_)).then_some(Input::Undelivered)
     }
 }
 
@@ -115,16 +115,20 @@ fn run_until(world: &mut World<Counter>, end: Time) {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_hash_and_another_seed_another() {
+fn trace_hash_is_deterministic_per_seed() {
     let hash = |seed, tie_break| {
         let mut world = world(seed, tie_break, true);
         for byte in 0..20 {
-            world.reach(u64::from(byte) * 100_000, usize::from(byte) % 3, Input::Asked(byte));
+            world.schedule_input(
+                u64::from(byte) * 100_000,
+                usize::from(byte) % 3,
+                Input::Request(byte),
+            );
         }
         run_until(&mut world, 1_000_000);
         world.crash(1);
         world.start(1, Counter::default(), Input::Started);
-        world.freeze(2, 500_000, Rest::Whole);
+        world.freeze(2, 500_000, FreezeScope::Process);
         run_until(&mut world, 3_000_000);
         assert!(world.trace.events() > 800);
         world.trace.hash()
@@ -136,7 +140,7 @@ fn the_same_seed_gives_the_same_hash_and_another_seed_another() {
 }
 
 #[test]
-fn timers_follow_the_machines_own_clock() {
+fn timers_follow_machine_clock() {
     let mut world = world(1, TieBreak::Fifo, false);
     run_until(&mut world, 10_000_000);
     let timers = |machine: MachineId| world.process(machine).unwrap().timers;
@@ -148,23 +152,23 @@ fn timers_follow_the_machines_own_clock() {
 }
 
 #[test]
-fn a_frozen_machine_gets_everything_afterwards_and_its_clock_went_on() {
+fn frozen_process_queues_inputs_while_clock_advances() {
     let mut world = world(1, TieBreak::Fifo, false);
-    world.freeze(0, 1_000_000, Rest::Whole);
+    world.freeze(0, 1_000_000, FreezeScope::Process);
     for byte in 0..5 {
-        world.reach(1000, 0, Input::Asked(byte));
+        world.schedule_input(1000, 0, Input::Request(byte));
     }
     run_until(&mut world, 999_999);
-    assert!(world.rest(0).is_some() && world.outside.is_empty());
+    assert!(world.freeze_scope(0).is_some() && world.harness.is_empty());
     run_until(&mut world, 1_000_000);
-    assert_eq!(world.outside.len(), 5);
+    assert_eq!(world.harness.len(), 5);
     assert_eq!(*world.process(0).unwrap().readings.last().unwrap(), 1_000_005);
 }
 
 #[test]
-fn after_a_crash_nothing_of_the_former_life_is_heard() {
+fn crash_cancels_pending_timers() {
     let mut world = world(1, TieBreak::Fifo, false);
-    world.reach(0, 2, Input::Asked(9));
+    world.schedule_input(0, 2, Input::Request(9));
     run_until(&mut world, 300);
     world.crash(0);
     world.crash(1);
@@ -176,37 +180,37 @@ fn after_a_crash_nothing_of_the_former_life_is_heard() {
 }
 
 #[test]
-fn who_sends_to_nobody_is_told_also_if_the_receiver_dies_in_its_sleep() {
-    for sleeps in [false, true] {
+fn sender_is_notified_when_receiver_crashes() {
+    for frozen in [false, true] {
         let mut world = world(1, TieBreak::Fifo, false);
-        if sleeps {
-            world.freeze(1, 1_000_000, Rest::Whole);
+        if frozen {
+            world.freeze(1, 1_000_000, FreezeScope::Process);
         } else {
             world.crash(1);
         }
-        world.reach(0, 0, Input::Asked(9));
+        world.schedule_input(0, 0, Input::Request(9));
         run_until(&mut world, 500_000);
-        if sleeps {
-            assert_eq!(world.outside, ["m0 got request 9"]);
+        if frozen {
+            assert_eq!(world.harness, ["m0 got request 9"]);
             world.crash(1);
         }
-        assert_eq!(world.outside, ["m0 got request 9", "m0 failed to deliver"]);
+        assert_eq!(world.harness, ["m0 got request 9", "m0 failed to deliver"]);
     }
 }
 
 #[test]
-fn a_failed_sync_stops_the_process_and_the_owner_is_told() {
+fn failed_fsync_stops_process_and_is_reported() {
     let mut world = world(1, TieBreak::Fifo, false);
     world.disk_mut(1).fail_sync(0);
-    world.reach(0, 0, Input::Asked(3));
+    world.schedule_input(0, 0, Input::Request(3));
     run_until(&mut world, 1_000_000);
     assert_eq!(world.take_stopped(), [1]);
     assert!(world.process(1).is_none());
-    assert!(world.outside.contains(&"m1 lost its disk".into()));
+    assert!(world.harness.contains(&"m1 lost its disk".into()));
 }
 
 #[test]
-fn a_disk_that_was_copied_can_be_put_back() {
+fn disk_can_be_restored_from_copy() {
     let mut world = world(1, TieBreak::Fifo, false);
     let read = |world: &World<Counter>| world.disk(1).fs().read(Path::new("/heard")).unwrap();
     world.input(1, Input::Written(1));
@@ -219,7 +223,7 @@ fn a_disk_that_was_copied_can_be_put_back() {
 }
 
 #[test]
-fn actions_come_back_to_their_owner_in_time() {
+fn actions_are_returned_at_their_scheduled_time() {
     let mut world = world(1, TieBreak::Fifo, false);
     world.schedule(5_000, "second");
     world.schedule(1_000, "first");

@@ -63,8 +63,8 @@ impl Trace {
     }
 
     /// Mixes an effect of the current event into the hash.
-    pub fn note(&mut self, what: u64) {
-        self.hash = mix(self.hash ^ what);
+    pub fn note(&mut self, value: u64) {
+        self.hash = mix(self.hash ^ value);
     }
 
     /// Returns true if [`line`](Trace::line) prints anything. Check this before building expensive
@@ -75,10 +75,10 @@ impl Trace {
 
     /// Prints a trace line with the event number and the time in milliseconds, if printing is
     /// enabled.
-    pub fn line(&self, now: Time, words: impl FnOnce() -> String) {
+    pub fn line(&self, now: Time, message: impl FnOnce() -> String) {
         if self.is_printed() {
             let (millis, micros) = (now / 1000, now % 1000);
-            println!("{:>8} {millis:>8}.{micros:03} {}", self.events, words());
+            println!("{:>8} {millis:>8}.{micros:03} {}", self.events, message());
         }
     }
 }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_part_of_an_event_and_their_order_changes_the_hash() {
+    fn hash_depends_on_event_fields_and_order() {
         let hash = |events: &[(u64, u64, [u64; 2])]| {
             let mut trace = Trace::new(TraceText::Off);
             events.iter().for_each(|&(now, kind, details)| trace.event(now, kind, details));

@@ -41,18 +41,18 @@
 //!
 //! Leases are not tested, because they require all members to give the same guarantee.
 
+mod checker;
 mod disk;
-mod judge;
 mod machine;
 mod network;
 mod node;
-mod people;
 mod plan;
 mod translate;
 mod values;
+mod workload;
 mod world;
 
-use judge::Seen;
+use checker::Coverage;
 use plan::{Act, ROUND, Scenario, TICK};
 use world::{Trace, World};
 
@@ -70,45 +70,47 @@ const ALWAYS: &[&str] = &[
 ];
 
 /// A guard that prints the replay command if a seed panics.
-struct Running {
+struct ReplayHint {
     name: &'static str,
     seed: u64,
 }
 
-impl Drop for Running {
+impl Drop for ReplayHint {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let Running { name, seed } = self;
+            let ReplayHint { name, seed } = self;
             eprintln!("failed: RAFT_MIXED_SEED={seed} cargo test -p sim --test it mixed::{name}");
         }
     }
 }
 
 /// Parses a numeric environment variable, if it is set.
-fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok().map(|text| text.parse().expect("environment variable should be a number"))
+fn env_number(variable: &str) -> Option<u64> {
+    std::env::var(variable)
+        .ok()
+        .map(|text| text.parse().expect("environment variable should be a number"))
 }
 
 /// Runs a scenario with many seeds and asserts that all of its required events occurred.
 fn run(scenario: Scenario) {
     let name = scenario.name;
-    if let Some(seed) = number("RAFT_MIXED_SEED") {
-        let _running = Running { name, seed };
+    if let Some(seed) = env_number("RAFT_MIXED_SEED") {
+        let _hint = ReplayHint { name, seed };
         let outcome = World::new(scenario, seed, Trace::Print).run(FAULT_TICKS);
         println!("{outcome:#?}");
         return;
     }
-    let seeds = number("RAFT_MIXED_SEEDS").unwrap_or(scenario.rounds * ROUND);
-    let (mut seen, mut calm_ticks) = (Seen::default(), 0);
+    let seeds = env_number("RAFT_MIXED_SEEDS").unwrap_or(scenario.rounds * ROUND);
+    let (mut seen, mut recovery_ticks) = (Coverage::default(), 0);
     for seed in 0..seeds {
-        let _running = Running { name, seed };
+        let _hint = ReplayHint { name, seed };
         let outcome = World::new(scenario, seed, Trace::Off).run(FAULT_TICKS);
-        seen.add(&outcome.seen);
-        calm_ticks = calm_ticks.max(outcome.calm_ticks);
+        seen.add(&outcome.coverage);
+        recovery_ticks = recovery_ticks.max(outcome.recovery_ticks);
     }
-    println!("{name}: {seeds} seeds, converged within {calm_ticks} ticks, {:#?}", seen.0);
-    for what in ALWAYS.iter().chain(scenario.must_see) {
-        assert!(0 < seen.count(what), "required event never occurred in {seeds} seeds: {what}");
+    println!("{name}: {seeds} seeds, converged within {recovery_ticks} ticks, {:#?}", seen.0);
+    for event in ALWAYS.iter().chain(scenario.must_see) {
+        assert!(0 < seen.count(event), "required event never occurred in {seeds} seeds: {event}");
     }
 }
 
@@ -116,7 +118,7 @@ fn run(scenario: Scenario) {
 fn they_elect_each_other() {
     run(Scenario {
         name: "they_elect_each_other",
-        acts: &[(Act::Propose, 20), (Act::Crash, 2), (Act::Cut, 2), (Act::Mend, 3)],
+        acts: &[(Act::Propose, 20), (Act::Crash, 2), (Act::Partition, 2), (Act::Heal, 3)],
         loss_max: 0.3,
         has_short_logs: false,
         must_see: &["Ours replaces entries of Theirs", "Theirs replaces entries of Ours"],
@@ -144,8 +146,8 @@ fn they_give_each_other_snapshots() {
         acts: &[
             (Act::Propose, 30),
             (Act::Crash, 2),
-            (Act::Cut, 2),
-            (Act::Mend, 2),
+            (Act::Partition, 2),
+            (Act::Heal, 2),
             (Act::Transfer, 1),
             (Act::LateSnapshot, 1),
         ],
@@ -180,8 +182,8 @@ fn they_change_the_members_one_at_a_time() {
             (Act::Step, 10),
             (Act::Transfer, 1),
             (Act::Crash, 1),
-            (Act::Cut, 1),
-            (Act::Mend, 1),
+            (Act::Partition, 1),
+            (Act::Heal, 1),
         ],
         loss_max: 0.1,
         must_see: &[
@@ -209,8 +211,8 @@ fn they_change_the_members_through_joint_states() {
             (Act::Joint, 10),
             (Act::Transfer, 1),
             (Act::Crash, 1),
-            (Act::Cut, 1),
-            (Act::Mend, 1),
+            (Act::Partition, 1),
+            (Act::Heal, 1),
         ],
         loss_max: 0.1,
         must_see: &[
@@ -240,8 +242,8 @@ fn they_answer_each_others_reads() {
             (Act::Read, 12),
             (Act::Transfer, 1),
             (Act::Crash, 1),
-            (Act::Cut, 1),
-            (Act::Mend, 1),
+            (Act::Partition, 1),
+            (Act::Heal, 1),
         ],
         loss_max: 0.1,
         has_short_logs: false,
@@ -265,8 +267,8 @@ const EVERYTHING: Scenario = Scenario {
         (Act::Step, 4),
         (Act::Joint, 4),
         (Act::Crash, 2),
-        (Act::Cut, 1),
-        (Act::Mend, 1),
+        (Act::Partition, 1),
+        (Act::Heal, 1),
         (Act::LateSnapshot, 1),
     ],
     pause_max: TICK,
@@ -286,7 +288,7 @@ fn they_agree_when_everything_happens() {
 }
 
 #[test]
-fn a_seed_repeats_itself() {
+fn same_seed_gives_same_outcome() {
     for seed in 0..4 {
         let run = || World::new(EVERYTHING, seed, Trace::Hash).run(FAULT_TICKS);
         assert_eq!(run(), run(), "seed {seed}");

@@ -1,7 +1,8 @@
 //! Runs a few seeds of each simulation in a debug build, to check that they pass and are
 //! deterministic.
 //!
-//! For long runs, use `cargo run --release -p sim -- run`, as described in docs/RELIABILITY.md.
+//! For long runs, use `cargo run --release -p sim -- run`, as described in
+//! docs/internals/simulator.md.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,7 @@ const SHORT: Settings = Settings::of(2 * SECOND);
 
 /// Asserts that a seed always produces the same run, and that different seeds produce different
 /// runs.
-fn seeds_are_runs<S: Simulation>(count: u64) {
+fn assert_deterministic<S: Simulation>(count: u64) {
     let mut hashes = BTreeSet::new();
     for seed in 1000..1000 + count {
         let (one, two) = (S::run(seed, SHORT), S::run(seed, SHORT));
@@ -28,7 +29,7 @@ fn seeds_are_runs<S: Simulation>(count: u64) {
     assert_eq!(hashes.len() as u64, count, "different seeds should give different trace hashes");
 }
 
-fn every_property_holds<S: Simulation>(seeds: u64) {
+fn assert_no_violations<S: Simulation>(seeds: u64) {
     for seed in 1..=seeds {
         let run = S::run(seed, SHORT);
         assert!(run.violation.is_none(), "seed {seed}: {:?}", run.violation);
@@ -36,24 +37,24 @@ fn every_property_holds<S: Simulation>(seeds: u64) {
     }
 }
 
-fn is_caught<S: Simulation>(mutant: &'static str) {
-    let settings = Settings { mutant: Some(mutant), ..S::USUAL };
+fn assert_mutant_caught<S: Simulation>(mutant: &'static str) {
+    let settings = Settings { mutant: Some(mutant), ..S::DEFAULT_SETTINGS };
     let caught = (1..=20).find_map(|seed| S::run(seed, settings).violation);
     assert!(caught.is_some(), "mutant {mutant} was not caught in 20 seeds");
 }
 
 #[test]
-fn the_same_seed_is_the_same_run_event_for_event() {
-    seeds_are_runs::<RaftGroup>(20);
+fn raft_simulation_is_deterministic() {
+    assert_deterministic::<RaftGroup>(20);
 }
 
 #[test]
-fn every_property_holds_in_a_few_seeds() {
-    every_property_holds::<RaftGroup>(40);
+fn raft_simulation_has_no_violations() {
+    assert_no_violations::<RaftGroup>(40);
 }
 
 #[test]
-fn a_run_can_be_ended_after_any_event() {
+fn run_stops_after_given_event() {
     let whole = RaftGroup::run(7, SHORT);
     let part = RaftGroup::run(7, Settings { until: Some(500), ..SHORT });
     assert!(part.counts["events"] < whole.counts["events"] && part.violation.is_none());
@@ -61,37 +62,37 @@ fn a_run_can_be_ended_after_any_event() {
 }
 
 #[test]
-fn a_known_bug_of_the_core_is_caught() {
-    is_caught::<RaftGroup>("conf_change_applied_twice");
+fn raft_simulation_catches_mutant() {
+    assert_mutant_caught::<RaftGroup>("conf_change_applied_twice");
 }
 
 #[test]
-fn the_same_seed_of_stores_is_the_same_run_event_for_event() {
-    seeds_are_runs::<Stores>(6);
+fn store_simulation_is_deterministic() {
+    assert_deterministic::<Stores>(6);
 }
 
 #[test]
-fn every_property_of_stores_holds_in_a_few_seeds() {
-    every_property_holds::<Stores>(12);
+fn store_simulation_has_no_violations() {
+    assert_no_violations::<Stores>(12);
 }
 
 #[test]
-fn a_known_bug_of_stores_is_caught() {
-    is_caught::<Stores>("read_before_applied");
+fn store_simulation_catches_mutant() {
+    assert_mutant_caught::<Stores>("read_before_applied");
 }
 
 /// Set `CONVERGENCE_SEEDS=1000` to run more seeds.
 #[test]
-fn clusters_converge_whatever_happens() {
+fn scheduler_converges_under_faults() {
     let count = std::env::var("CONVERGENCE_SEEDS").map_or(16, |text| text.parse().unwrap());
     let seeds = Seeds { from: 1, count, time: None, failures_max: 1 };
-    let totals = runner::run::<Clusters>(seeds, Clusters::USUAL, runner::cores());
+    let totals = runner::run::<Clusters>(seeds, Clusters::DEFAULT_SETTINGS, runner::cores());
     assert!(totals.violations.is_empty(), "{:?}", totals.violations);
     assert_eq!((totals.seeds, totals.missing()), (count, Vec::new()));
 }
 
 #[test]
-fn every_known_bug_of_the_scheduler_is_found() {
+fn scheduler_simulation_catches_all_mutants() {
     let found = runner::mutants::<Clusters>(&Clusters::MUTANTS.concat(), 1, 16, runner::cores());
     let missed: Vec<_> = found.iter().filter(|mutant| mutant.caught_by.is_none()).collect();
     assert!(missed.is_empty() && 15 <= found.len(), "{missed:#?}");

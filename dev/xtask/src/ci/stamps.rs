@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 
 use anyhow::Context;
 
-use super::choice::Memory;
+use super::selection::StepStatus;
 
 /// The directory of stamp files.
 #[derive(Debug)]
@@ -13,36 +13,36 @@ pub(crate) struct Stamps(PathBuf);
 
 impl Stamps {
     /// Uses the stamp files in `dir`.
-    pub(crate) fn new(folder: PathBuf) -> Stamps {
-        Stamps(folder)
+    pub(crate) fn new(dir: PathBuf) -> Stamps {
+        Stamps(dir)
     }
 
     /// Returns the history of `step`, given the current `hash` of its sources.
-    pub(crate) fn of(&self, proof: &str, hash: u64) -> anyhow::Result<Memory> {
-        if self.0.join(name(proof, hash)).exists() {
-            return Ok(Memory::Passed);
+    pub(crate) fn status(&self, step: &str, hash: u64) -> anyhow::Result<StepStatus> {
+        if self.0.join(name(step, hash)).exists() {
+            return Ok(StepStatus::Passed);
         }
-        let folder = self.0.display();
-        let entries = fs::read_dir(&self.0).with_context(|| format!("cannot read {folder}"))?;
+        let dir = self.0.display();
+        let entries = fs::read_dir(&self.0).with_context(|| format!("cannot read {dir}"))?;
         for entry in entries {
             let found = entry?.file_name();
             let found = found.to_str().and_then(|name| name.rsplit_once('.'));
-            if found.is_some_and(|(name, _)| name == proof) {
-                return Ok(Memory::Changed);
+            if found.is_some_and(|(name, _)| name == step) {
+                return Ok(StepStatus::Changed);
             }
         }
-        Ok(Memory::Nothing)
+        Ok(StepStatus::NeverPassed)
     }
 
     /// Records that `step` has passed with the source hash `hash`.
-    pub(crate) fn passed(&self, proof: &str, hash: u64) -> anyhow::Result<()> {
-        let stamp = self.0.join(name(proof, hash));
+    pub(crate) fn passed(&self, step: &str, hash: u64) -> anyhow::Result<()> {
+        let stamp = self.0.join(name(step, hash));
         fs::write(&stamp, "").with_context(|| format!("cannot write {}", stamp.display()))
     }
 }
 
-fn name(proof: &str, hash: u64) -> String {
-    format!("{proof}.{hash:016x}")
+fn name(step: &str, hash: u64) -> String {
+    format!("{step}.{hash:016x}")
 }
 
 #[cfg(test)]
@@ -50,16 +50,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pass_is_remembered_for_its_sources_and_its_proof_only() {
-        let folder = std::env::temp_dir().join(format!("xtask-stamps-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
-        let stamps = Stamps::new(folder.clone());
-        assert_eq!(stamps.of("kill", 7).unwrap(), Memory::Nothing);
+    fn stamp_matches_only_its_step_and_hash() {
+        let dir = std::env::temp_dir().join(format!("xtask-stamps-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        let stamps = Stamps::new(dir.clone());
+        assert_eq!(stamps.status("kill", 7).unwrap(), StepStatus::NeverPassed);
         stamps.passed("kill-rocksdb", 7).unwrap();
-        assert_eq!(stamps.of("kill", 7).unwrap(), Memory::Nothing);
+        assert_eq!(stamps.status("kill", 7).unwrap(), StepStatus::NeverPassed);
         stamps.passed("kill", 7).unwrap();
-        assert_eq!(stamps.of("kill", 7).unwrap(), Memory::Passed);
-        assert_eq!(stamps.of("kill", 8).unwrap(), Memory::Changed);
-        fs::remove_dir_all(folder).unwrap();
+        assert_eq!(stamps.status("kill", 7).unwrap(), StepStatus::Passed);
+        assert_eq!(stamps.status("kill", 8).unwrap(), StepStatus::Changed);
+        fs::remove_dir_all(dir).unwrap();
     }
 }

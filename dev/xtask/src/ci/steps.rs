@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use crate::{
     bank, checks, clients,
     faults::{self, Scenario},
-    package::trial,
+    package::smoke_test,
     programs::{Engine, Harness},
     run::Executed,
     simulator::{self, Seeds, World},
@@ -18,17 +18,17 @@ pub(crate) struct Step {
     /// The name used with `--only` and in the summary.
     pub name: &'static str,
     /// A short description of the step.
-    pub what: &'static str,
+    pub description: &'static str,
     /// The approximate duration on two cores, assuming that only workspace crates need compiling.
     pub minutes: u64,
     /// The condition under which the step runs.
-    pub layer: Layer,
+    pub trigger: Trigger,
     /// The function that executes the step, given the workspace root.
     pub run: fn(&Path) -> anyhow::Result<Executed>,
 }
 
 /// The condition under which a step runs.
-pub(crate) enum Layer {
+pub(crate) enum Trigger {
     /// The step runs in every CI run.
     EveryRun,
     /// The step runs when its sources have changed since it last passed, and occasionally by
@@ -39,28 +39,28 @@ pub(crate) enum Layer {
 impl Step {
     const fn always(
         name: &'static str,
-        what: &'static str,
+        description: &'static str,
         minutes: u64,
         run: fn(&Path) -> anyhow::Result<Executed>,
     ) -> Step {
-        Step { name, what, minutes, layer: Layer::EveryRun, run }
+        Step { name, description, minutes, trigger: Trigger::EveryRun, run }
     }
 
     const fn long(
         name: &'static str,
-        what: &'static str,
+        description: &'static str,
         minutes: u64,
         sources: Sources,
         run: fn(&Path) -> anyhow::Result<Executed>,
     ) -> Step {
-        Step { name, what, minutes, layer: Layer::WhenChanged(sources), run }
+        Step { name, description, minutes, trigger: Trigger::WhenChanged(sources), run }
     }
 
     /// Returns the inputs of a long step, or `None` for a step that always runs.
     pub(crate) fn sources(&self) -> Option<Sources> {
-        match self.layer {
-            Layer::EveryRun => None,
-            Layer::WhenChanged(sources) => Some(sources),
+        match self.trigger {
+            Trigger::EveryRun => None,
+            Trigger::WhenChanged(sources) => Some(sources),
         }
     }
 
@@ -116,10 +116,10 @@ const STORE_MUTANTS: u64 = 8;
 const CLUSTER_KILLS: u64 = 8;
 
 /// The number of scheduler leader faults per CI run: one of each type, plus one.
-const SCHEDULER_LOSSES: u64 = 4;
+const SCHEDULER_FAULTS: u64 = 4;
 
 /// The interval between scheduler leader faults.
-const LOSS_EVERY: Duration = Duration::from_secs(6);
+const SCHEDULER_FAULT_INTERVAL: Duration = Duration::from_secs(6);
 
 /// All steps. The mandatory steps are ordered so that failures show up as early as possible.
 pub(crate) const STEPS: &[Step] = &[
@@ -128,18 +128,25 @@ pub(crate) const STEPS: &[Step] = &[
     Step::always("clippy", "cargo clippy, warnings are errors", 3, checks::clippy),
     Step::always(TEST, "cargo test --workspace", 12, checks::test),
     Step::always("doc", "cargo doc, warnings are errors", 1, checks::doc),
-    Step::always("sim", "Raft group simulation with all faults, seeded by the git tree", 1, |root| {
-        seeds(root, World::Group, GROUP_SEEDS)
-    }),
-    Step::always("sim-store", "cluster simulation with all faults, seeded by the git tree", 3, |root| {
-        seeds(root, World::Stores, STORE_SEEDS)
-    }),
+    Step::always(
+        "sim",
+        "Raft group simulation with all faults, seeded by the git tree",
+        1,
+        |root| seeds(root, World::Group, GROUP_SEEDS),
+    ),
+    Step::always(
+        "sim-store",
+        "cluster simulation with all faults, seeded by the git tree",
+        3,
+        |root| seeds(root, World::Stores, STORE_SEEDS),
+    ),
     Step::always("release", "release build of tinykv", 6, checks::release),
-    Step::always("package", "build, install and smoke-test the packages", 1, trial::run),
+    Step::always("package", "build, install and smoke-test the packages", 1, smoke_test::run),
     Step::always("chaos-cluster", "every nemesis against a real cluster", 3, |root| {
-        let stores = faults::cluster(root, Harness::Tested, CLUSTER_KILLS)?;
-        let schedulers = faults::schedulers(root, Harness::Tested, SCHEDULER_LOSSES, LOSS_EVERY)?;
-        Ok(Executed { what: format!("{}; {schedulers}", stores.what), ..stores })
+        let stores = faults::cluster(root, Harness::Debug, CLUSTER_KILLS)?;
+        let schedulers =
+            faults::schedulers(root, Harness::Debug, SCHEDULER_FAULTS, SCHEDULER_FAULT_INTERVAL)?;
+        Ok(Executed { description: format!("{}; {schedulers}", stores.description), ..stores })
     }),
     Step::always("clients", "third-party TiKV clients", 4, clients::run),
     Step::always("s3", "backup and restore with a mock S3 server", 1, clients::s3),
@@ -148,9 +155,13 @@ pub(crate) const STEPS: &[Step] = &[
     Step::long("mutants", "Raft mutants that the simulator must catch", 5, GROUPS, |root| {
         simulator::mutants(root, World::Group, None)
     }),
-    Step::long("mutants-store", "a sample of store mutants that the simulator must catch", 7, STORES, |root| {
-        simulator::mutants(root, World::Stores, Some(STORE_MUTANTS))
-    }),
+    Step::long(
+        "mutants-store",
+        "a sample of store mutants that the simulator must catch",
+        7,
+        STORES,
+        |root| simulator::mutants(root, World::Stores, Some(STORE_MUTANTS)),
+    ),
     Step::long("kill", "kill -9 of a store under load", 1, PROCESSES, |root| {
         store(root, Scenario::Kill, Engine::Default, 20)
     }),
@@ -164,9 +175,15 @@ pub(crate) const STEPS: &[Step] = &[
         store(root, Scenario::DiskFull, Engine::Default, 6)
     }),
     Step::long("chaos-long", "chaos-cluster with 30 kills", 4, PROCESSES, |root| {
-        faults::cluster(root, Harness::Tested, 30)
+        faults::cluster(root, Harness::Debug, 30)
     }),
-    Step::long("rocksdb", "engine conformance and fsync failures on RocksDB", 4, ON_ENGINE, checks::rocksdb),
+    Step::long(
+        "rocksdb",
+        "engine conformance and fsync failures on RocksDB",
+        4,
+        ON_ENGINE,
+        checks::rocksdb,
+    ),
     Step::long("kill-rocksdb", "kill -9 under load, on RocksDB", 7, ON_ROCKSDB, |root| {
         store(root, Scenario::Kill, Engine::RocksDb, 20)
     }),
@@ -178,11 +195,11 @@ pub(crate) const STEPS: &[Step] = &[
 fn seeds(root: &Path, world: World, count: u64) -> anyhow::Result<Executed> {
     // Drop the low bits, so that `from + count` cannot overflow.
     let from = seed(root) >> 16;
-    simulator::seeds(root, world, Harness::Tested, Seeds { from, count, minutes: SEEDS_MINUTES })
+    simulator::seeds(root, world, Harness::Debug, Seeds { from, count, minutes: SEEDS_MINUTES })
 }
 
 fn store(root: &Path, scenario: Scenario, engine: Engine, rounds: u64) -> anyhow::Result<Executed> {
-    faults::store(root, scenario, engine, Harness::Tested, rounds)
+    faults::store(root, scenario, engine, Harness::Debug, rounds)
 }
 
 #[cfg(test)]
@@ -190,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_step_has_a_name_of_its_own() {
+    fn step_names_are_unique() {
         for (index, step) in STEPS.iter().enumerate() {
             assert!(STEPS[..index].iter().all(|other| other.name != step.name), "{}", step.name);
         }

@@ -15,8 +15,8 @@ use anyhow::Context;
 
 use crate::{
     cluster::Cluster,
-    programs::{BUILD_LIMIT, target_dir},
-    run::{capture, cargo, limited, stream},
+    programs::{BUILD_TIMEOUT, target_dir},
+    run::{capture, cargo, stream, with_timeout},
 };
 
 /// The oldest glibc version that the Rust standard library supports.
@@ -41,7 +41,7 @@ const WORKLOADS: [&str; 13] = [
 ];
 
 /// The timeout for each workload or tool.
-const LIMIT: Duration = Duration::from_mins(5);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Builds the portable binary and returns its path.
 pub(super) fn portable(root: &Path) -> anyhow::Result<PathBuf> {
@@ -60,15 +60,17 @@ pub(super) fn portable_with_pgo(root: &Path) -> anyhow::Result<PathBuf> {
 /// and the compiler silently ignores the counts of unknown symbols.
 fn compile(root: &Path, flags: &[&str]) -> anyhow::Result<PathBuf> {
     let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-    let mut command = cargo(root, BUILD_LIMIT);
+    let mut command = cargo(root, BUILD_TIMEOUT);
     command.args(["zigbuild", "--profile=dist", "-p", "tinykv", "--bin", "tinykv", "--target"]);
     command.arg(format!("{target}.{OLDEST_GLIBC}"));
     // Use `--config`, which extends the flags in `.cargo/config.toml`. RUSTFLAGS would replace
     // them.
     let flags = serde_json::to_string(flags)?;
     command.arg("--config").arg(format!("target.{target}.rustflags={flags}"));
-    stream(&mut command)
-        .context("the portable build failed; it needs cargo-zigbuild and zig: pip install cargo-zigbuild ziglang")?;
+    stream(&mut command).context(
+        "the portable build failed; it needs cargo-zigbuild and zig: pip install \
+             cargo-zigbuild ziglang",
+    )?;
     Ok(target_dir(root)?.join(target).join("dist/tinykv"))
 }
 
@@ -76,29 +78,30 @@ fn compile(root: &Path, flags: &[&str]) -> anyhow::Result<PathBuf> {
 /// merged profile.
 fn record_profile(root: &Path) -> anyhow::Result<PathBuf> {
     let profdata = llvm_profdata(root)?;
-    let folder = target_dir(root)?.join("pgo");
+    let dir = target_dir(root)?.join("pgo");
     // Delete old counts, which would otherwise be merged into this profile.
-    let _ = fs::remove_dir_all(&folder);
-    let (counts, profile) = (folder.join("counts"), folder.join("tinykv.profdata"));
+    let _ = fs::remove_dir_all(&dir);
+    let (counts, profile) = (dir.join("counts"), dir.join("tinykv.profdata"));
     // Link with `cc`, because zig cannot link the profiler runtime. This build is never
     // distributed.
     let binary =
         compile(root, &[&format!("-Cprofile-generate={}", counts.display()), "-Clinker=cc"])?;
 
-    let cluster = folder.join("cluster");
+    let cluster = dir.join("cluster");
     run_workloads(&binary, &cluster, &[])?;
-    run_workloads(&binary, &cluster, &tls_settings(&binary, &folder.join("tls"))?)?;
-    capture(limited(LIMIT, profdata).args(["merge", "--output"]).arg(&profile).arg(counts))?;
+    run_workloads(&binary, &cluster, &tls_settings(&binary, &dir.join("tls"))?)?;
+    capture(with_timeout(TIMEOUT, profdata).args(["merge", "--output"]).arg(&profile).arg(counts))?;
     Ok(profile)
 }
 
-/// Runs every workload on a new cluster of three stores. The cluster and its clients both get the `security` settings.
-fn run_workloads(binary: &Path, folder: &Path, security: &[String]) -> anyhow::Result<()> {
+/// Runs every workload on a new cluster of three stores. The cluster and its clients both get the
+/// `security` settings.
+fn run_workloads(binary: &Path, dir: &Path, security: &[String]) -> anyhow::Result<()> {
     let mut settings = vec!["storage.api=v2", "node.stores=3", "memory.limit=2GiB"];
     settings.extend(security.iter().map(String::as_str));
-    let cluster = Cluster::start(binary, folder, &settings)?;
+    let cluster = Cluster::start(binary, dir, &settings)?;
     for workload in WORKLOADS {
-        let mut command = limited(LIMIT, binary);
+        let mut command = with_timeout(TIMEOUT, binary);
         command.args(["-e", &cluster.scheduler, "bench"]).args(workload.split(' '));
         command.args(security.iter().flat_map(|setting| ["--config", setting]));
         stream(command.args(["--api", "v2", "--seconds", "3", "--keys", "30000"]))?;
@@ -109,36 +112,37 @@ fn run_workloads(binary: &Path, folder: &Path, security: &[String]) -> anyhow::R
 
 /// Creates a CA and a localhost certificate in `dir`. Returns the `security` settings that refer to
 /// them.
-fn tls_settings(binary: &Path, folder: &Path) -> anyhow::Result<[String; 3]> {
+fn tls_settings(binary: &Path, dir: &Path) -> anyhow::Result<[String; 3]> {
     for arguments in ["ca", "issue --name node --role peer --host 127.0.0.1"] {
-        let mut command = limited(LIMIT, binary);
-        capture(command.arg("cert").args(arguments.split(' ')).arg("--dir").arg(folder))?;
+        let mut command = with_timeout(TIMEOUT, binary);
+        capture(command.arg("cert").args(arguments.split(' ')).arg("--dir").arg(dir))?;
     }
     let files = [("ca", "ca.pem"), ("cert", "node.pem"), ("key", "node-key.pem")];
-    Ok(files.map(|(what, file)| format!("security.{what}-path={}", folder.join(file).display())))
+    Ok(files.map(|(kind, file)| format!("security.{kind}-path={}", dir.join(file).display())))
 }
 
 /// Finds `llvm-profdata` in the Rust toolchain, or else on the `PATH`. Its LLVM major version must
 /// match the compiler's, or it cannot read the counts.
 fn llvm_profdata(root: &Path) -> anyhow::Result<PathBuf> {
-    let rustc =
-        |arguments: [&str; 2]| capture(limited(LIMIT, "rustc").current_dir(root).args(arguments));
-    let about = rustc(["--version", "--verbose"])?;
-    let wanted = llvm_major(&about).context("no LLVM version found in the rustc output")?;
-    let own =
-        Path::new(rustc(["--print", "target-libdir"])?.trim()).with_file_name("bin/llvm-profdata");
-    let fits = |program: &PathBuf| {
-        let about = capture(limited(LIMIT, program).arg("--version"));
-        about.is_ok_and(|about| llvm_major(&about) == Some(wanted))
+    let rustc = |arguments: [&str; 2]| {
+        capture(with_timeout(TIMEOUT, "rustc").current_dir(root).args(arguments))
     };
-    [own, "llvm-profdata".into()].into_iter().find(fits).with_context(|| {
+    let version_text = rustc(["--version", "--verbose"])?;
+    let wanted = llvm_major(&version_text).context("no LLVM version found in the rustc output")?;
+    let bundled =
+        Path::new(rustc(["--print", "target-libdir"])?.trim()).with_file_name("bin/llvm-profdata");
+    let is_compatible = |program: &PathBuf| {
+        let version_text = capture(with_timeout(TIMEOUT, program).arg("--version"));
+        version_text.is_ok_and(|version_text| llvm_major(&version_text) == Some(wanted))
+    };
+    [bundled, "llvm-profdata".into()].into_iter().find(is_compatible).with_context(|| {
         format!("cannot find llvm-profdata for LLVM {wanted}: run rustup component add llvm-tools")
     })
 }
 
 /// Extracts the LLVM major version from a tool's `--version` output.
-fn llvm_major(about: &str) -> Option<&str> {
-    let (_, version) = about.split_once("LLVM version")?;
+fn llvm_major(version_text: &str) -> Option<&str> {
+    let (_, version) = version_text.split_once("LLVM version")?;
     version.trim_start_matches([':', ' ']).split('.').next()
 }
 
@@ -147,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compiler_and_tool_name_their_llvm_differently() {
+    fn parses_llvm_version_from_rustc_and_profdata() {
         assert_eq!(llvm_major("release: 1.95.0\nLLVM version: 22.1.2\n"), Some("22"));
         assert_eq!(llvm_major("LLVM (http://llvm.org/):\n  LLVM version 14.0.6\n"), Some("14"));
         assert_eq!(llvm_major("Unknown command!\n"), None);

@@ -1,4 +1,4 @@
-//! Checks that the crate dependency graph matches the table in docs/ARCHITECTURE.md.
+//! Checks that the crate dependency graph matches the table in docs/internals/architecture.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use super::{File, Finding};
 use crate::run::{capture, cargo};
 
 /// The document that contains the dependency table.
-const ARCHITECTURE: &str = "docs/ARCHITECTURE.md";
+const ARCHITECTURE: &str = "docs/internals/architecture.md";
 
 /// The start of the table's header row.
 const HEADER: &str = "| crate | depends on";
@@ -123,12 +123,12 @@ fn compare(table: &Graph, graph: &Graph) -> Vec<Finding> {
                 ARCHITECTURE,
                 format!("the dependency table has no row for crate {krate}"),
             )),
-            Some(written) if written != uses => findings.push(Finding::new(
+            Some(documented) if documented != uses => findings.push(Finding::new(
                 format!("crates/{krate}/Cargo.toml"),
                 format!(
                     "{krate} depends on {}; the table in {ARCHITECTURE} allows {}",
                     show(uses),
-                    show(written)
+                    show(documented)
                 ),
             )),
             Some(_) => {}
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_read() {
+    fn parses_dependency_table() {
         assert_eq!(
             table(TEXT),
             graph_of(&[("types", &[]), ("proto", &[]), ("client", &["types", "proto"])])
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn planted_differences_are_found() {
+    fn reports_differences_from_table() {
         let real =
             graph_of(&[("types", &["proto"]), ("client", &["types", "proto"]), ("new", &[])]);
         let findings: Vec<_> =
@@ -184,7 +184,7 @@ mod tests {
             findings,
             [
                 "the dependency table has no row for crate new",
-                "types depends on proto; the table in docs/ARCHITECTURE.md allows -",
+                "types depends on proto; the table in docs/internals/architecture.md allows -",
                 "the dependency table lists crate proto, which does not exist",
             ]
         );
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn dependencies_of_tests_do_not_count() {
+    fn dev_dependencies_are_ignored() {
         let text = r#"{"target_directory": "t", "packages": [{"name": "a", "dependencies": [
             {"name": "types", "kind": null, "path": "p"},
             {"name": "chaos", "kind": "dev", "path": "p"},

@@ -1,5 +1,5 @@
 //! Checks that on-disk formats are documented. In the crates that write files, every type with an
-//! `encode` method must be named in docs/formats.md.
+//! `encode` method must be named in docs/internals/formats.md.
 
 use super::{
     File, Finding,
@@ -7,7 +7,7 @@ use super::{
 };
 
 /// The document that describes the on-disk formats.
-const FORMATS: &str = "docs/formats.md";
+const FORMATS: &str = "docs/internals/formats.md";
 
 /// The crates that write files.
 const CRATES: [&str; 8] =
@@ -26,9 +26,9 @@ pub(super) fn check(files: &[File]) -> Vec<Finding> {
         }
         for (line, name) in encoded_types(file.text.as_deref().unwrap_or_default()) {
             if !formats.is_some_and(|formats| formats.contains(&format!("`{name}`"))) {
-                let place = format!("{}:{line}", file.path);
+                let location = format!("{}:{line}", file.path);
                 findings.push(Finding::new(
-                    place,
+                    location,
                     format!("{name} is encoded, but `{name}` is not documented in {FORMATS}"),
                 ));
             }
@@ -91,12 +91,12 @@ impl Codec for deep::Frame<'_> {
 ";
 
     #[test]
-    fn types_with_an_encoding_are_found() {
+    fn finds_types_with_encode_method() {
         assert_eq!(encoded_types(SOURCE), [(3, "Record".to_owned()), (10, "Frame".to_owned())]);
     }
 
     #[test]
-    fn an_undescribed_format_is_found() {
+    fn reports_undocumented_format() {
         let source = File::fake("crates/storage/src/a.rs", SOURCE);
         let formats = File::fake(FORMATS, "## `Record`\n");
         let findings = check(&[source.clone(), formats]);

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_and_literals_are_no_code() {
+    fn strips_comments_and_literals() {
         assert_eq!(names_of("a // async\nb /* async /* async */ async */ c"), ["a", "b", "c"]);
         assert_eq!(names_of(r#"let s = "async \" async"; t"#), ["let", "s", "t"]);
         assert_eq!(names_of("let s = r#\"async \" async\"#; t"), ["let", "s", "t"]);
@@ -140,13 +140,13 @@ mod tests {
     }
 
     #[test]
-    fn lines_keep_their_numbers() {
+    fn preserves_line_numbers() {
         let code = code_only("/* one\ntwo */ a\n\"x\ny\" b");
         assert_eq!(names(&code).collect::<Vec<_>>(), [(2, "a"), (4, "b")]);
     }
 
     #[test]
-    fn tests_are_cut_off_and_test_helpers_in_other_files_are_not() {
+    fn strips_only_inline_test_modules() {
         assert_eq!(without_tests("a\n#[cfg(test)]\nmod tests {\nb }"), "a\n");
         let declared = "#[cfg(test)]\nmod tests;\na";
         assert_eq!(without_tests(declared), declared);

@@ -19,20 +19,20 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use crate::run::{Executed, capture, limited};
+use crate::run::{Executed, capture, with_timeout};
 
 /// A violation of a tidy rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Finding {
     /// The file path relative to the workspace root, with the line number if known.
-    pub place: String,
+    pub location: String,
     /// A description of the problem, and the fix where there is one.
     pub message: String,
 }
 
 impl Finding {
-    pub(crate) fn new(place: impl Into<String>, message: impl Into<String>) -> Finding {
-        Finding { place: place.into(), message: message.into() }
+    pub(crate) fn new(location: impl Into<String>, message: impl Into<String>) -> Finding {
+        Finding { location: location.into(), message: message.into() }
     }
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     findings.extend(dependencies::check(root, &files)?);
     findings.extend(product::check(root, &files)?);
     for finding in &findings {
-        println!("{}: {}", finding.place, finding.message);
+        println!("{}: {}", finding.location, finding.message);
     }
     if !findings.is_empty() {
         bail!("found {} tidy violations", findings.len());
@@ -86,7 +86,7 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
 
 /// Reads all tracked files, and the untracked files that are not ignored.
 fn files(root: &Path) -> anyhow::Result<Vec<File>> {
-    let mut command = limited(Duration::from_secs(60), "git");
+    let mut command = with_timeout(Duration::from_secs(60), "git");
     command.current_dir(root).args([
         "ls-files",
         "-z",
@@ -98,13 +98,13 @@ fn files(root: &Path) -> anyhow::Result<Vec<File>> {
     for path in capture(&mut command)?.split('\0').filter(|path| !path.is_empty()) {
         let full: PathBuf = root.join(path);
         // Skip tracked files whose deletion has not been staged yet.
-        let Ok(facts) = fs::symlink_metadata(&full) else { continue };
-        if !facts.is_file() {
+        let Ok(metadata) = fs::symlink_metadata(&full) else { continue };
+        if !metadata.is_file() {
             continue;
         }
         let text =
             String::from_utf8(fs::read(&full).with_context(|| format!("cannot read {path}"))?).ok();
-        files.push(File { path: path.into(), bytes: facts.len(), text });
+        files.push(File { path: path.into(), bytes: metadata.len(), text });
     }
     files.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(files)

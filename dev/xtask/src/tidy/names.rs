@@ -23,16 +23,16 @@ use super::{
 };
 
 /// The top-level directories that can start a path relative to the workspace root.
-const FOLDERS: [&str; 6] = [".ci", "crates", "dev", "docs", "proto", "tests"];
+const ROOT_DIRS: [&str; 6] = [".ci", "crates", "dev", "docs", "proto", "tests"];
 
 /// The directories that hold crates.
 const CRATE_ROOTS: [&str; 2] = ["crates/", "dev/"];
 
 /// The extensions that mark a name as a file. They distinguish `put.md` from `storage.engine`.
-const ENDINGS: [&str; 6] = [".md", ".proto", ".py", ".rs", ".sh", ".toml"];
+const EXTENSIONS: [&str; 6] = [".md", ".proto", ".py", ".rs", ".sh", ".toml"];
 
 /// The keywords that precede the name in an item definition.
-const DEFINE: [&str; 9] =
+const ITEM_KEYWORDS: [&str; 9] =
     ["const", "enum", "fn", "macro_rules", "mod", "static", "struct", "trait", "type"];
 
 /// Checks the references in all pages, and the docs/ paths in other comments.
@@ -43,8 +43,8 @@ pub(super) fn check(files: &[File]) -> Vec<Finding> {
         for (number, line) in file.lines().filter(|(_, line)| is_comment(line)) {
             let pages = paths_in(line).filter(|path| path.starts_with("docs/"));
             let missing = pages.filter_map(|path| sources.has(path).err());
-            let place = format!("{}:{number}", file.path);
-            findings.extend(missing.map(|message| Finding::new(&place, message)));
+            let location = format!("{}:{number}", file.path);
+            findings.extend(missing.map(|message| Finding::new(&location, message)));
         }
     }
     for page in files.iter().filter(|file| is_page(&file.path)) {
@@ -59,9 +59,10 @@ pub(super) fn check(files: &[File]) -> Vec<Finding> {
             if line.starts_with("```") {
                 is_example = !is_example;
             } else if !is_example {
-                let place = format!("{}:{number}", page.path);
+                let location = format!("{}:{number}", page.path);
                 let missing = sources.check_line(&page.path, line);
-                findings.extend(missing.into_iter().map(|message| Finding::new(&place, message)));
+                findings
+                    .extend(missing.into_iter().map(|message| Finding::new(&location, message)));
             }
         }
     }
@@ -104,24 +105,24 @@ impl<'a> Sources<'a> {
     fn check_line(&self, page: &str, line: &str) -> Vec<String> {
         let mut missing = self.check_links(page, line);
         // The paths named most recently. An identifier directly after them must be defined there.
-        let mut place: Vec<String> = Vec::new();
+        let mut scope: Vec<String> = Vec::new();
         let mut krate = crate_of(page);
         for (index, part) in line.split('`').enumerate() {
             if index % 2 == 0 {
                 if !part.chars().all(|c| " ,→".contains(c)) {
-                    place.clear();
+                    scope.clear();
                 }
                 missing.extend(paths_in(part).filter_map(|path| self.has(path).err()));
             } else if self.is_path(part) {
                 match self.find(part, krate.as_deref()) {
                     Ok(found) => {
                         krate = found.first().and_then(|path| crate_of(path)).or(krate);
-                        place = found;
+                        scope = found;
                     }
                     Err(message) => missing.push(message),
                 }
             } else if let Some(path) = name(part) {
-                missing.extend(self.check_name(&path, &place).err());
+                missing.extend(self.check_name(&path, &scope).err());
             }
         }
         missing
@@ -137,16 +138,16 @@ impl<'a> Sources<'a> {
             if target.is_empty() || target.contains("://") {
                 continue;
             }
-            let mut folder: Vec<&str> = page.split('/').collect();
-            folder.pop();
+            let mut dir: Vec<&str> = page.split('/').collect();
+            dir.pop();
             for step in target.split('/') {
                 match step {
-                    ".." => drop(folder.pop()),
+                    ".." => drop(dir.pop()),
                     "." => {}
-                    _ => folder.push(step),
+                    _ => dir.push(step),
                 }
             }
-            missing.extend(self.has(&folder.join("/")).err());
+            missing.extend(self.has(&dir.join("/")).err());
         }
         missing
     }
@@ -159,7 +160,8 @@ impl<'a> Sources<'a> {
         let begins_with_crate = quoted
             .split_once('/')
             .is_some_and(|(krate, rest)| self.is_crate(krate) && !rest.is_empty());
-        let is_file = ENDINGS.iter().any(|end| quoted.len() > end.len() && quoted.ends_with(end));
+        let is_file =
+            EXTENSIONS.iter().any(|end| quoted.len() > end.len() && quoted.ends_with(end));
         is_plain && !is_pattern && (is_from_root(quoted) || begins_with_crate || is_file)
     }
 
@@ -194,7 +196,8 @@ impl<'a> Sources<'a> {
         if let Some((krate, rest)) =
             quoted.split_once('/').filter(|(krate, _)| self.is_crate(krate))
         {
-            return in_crate(krate, rest).ok_or_else(|| format!("{rest} does not exist in crate {krate}"));
+            return in_crate(krate, rest)
+                .ok_or_else(|| format!("{rest} does not exist in crate {krate}"));
         }
         if let Some(found) = krate.and_then(|krate| in_crate(krate, quoted)) {
             return Ok(found);
@@ -207,32 +210,36 @@ impl<'a> Sources<'a> {
 
     /// Checks that the item `path` exists. If `scope` is not empty, an item without a crate prefix
     /// must be defined under one of its paths.
-    fn check_name(&self, path: &[&str], place: &[String]) -> Result<(), String> {
+    fn check_name(&self, path: &[&str], scope: &[String]) -> Result<(), String> {
         let (Some(&first), Some(&last)) = (path.first(), path.last()) else { return Ok(()) };
-        let is_defined = |folder: &str, name: &str| {
-            let mut here = self.defined.iter().filter(|(path, _)| is_at(path, folder));
+        let is_defined = |dir: &str, name: &str| {
+            let mut here = self.defined.iter().filter(|(path, _)| is_at(path, dir));
             here.any(|(_, defined)| defined.contains(name))
         };
         let is_from_crate = 1 < path.len() && self.is_crate(first);
-        if !place.is_empty() && !is_from_crate {
-            let found = place.iter().any(|place| is_defined(place, last));
-            let missing = || format!("{last} is not defined in {}", place.join(" or "));
+        if !scope.is_empty() && !is_from_crate {
+            let found = scope.iter().any(|scope| is_defined(scope, last));
+            let missing = || format!("{last} is not defined in {}", scope.join(" or "));
             return if found { Ok(()) } else { Err(missing()) };
         }
         if path.len() == 1 {
             let is_plain = !first.contains('_') && !is_camel_case(first);
             let found = is_plain || self.words.contains(first);
-            return if found { Ok(()) } else { Err(format!("{first} does not appear in the code")) };
+            return if found {
+                Ok(())
+            } else {
+                Err(format!("{first} does not appear in the code"))
+            };
         }
-        if let Some(folder) = self.crate_dir(first) {
-            let missing = path[1..].iter().find(|name| !is_defined(&folder, name));
-            return missing.map_or(Ok(()), |name| Err(format!("{name} is not defined in {folder}")));
+        if let Some(dir) = self.crate_dir(first) {
+            let missing = path[1..].iter().find(|name| !is_defined(&dir, name));
+            return missing.map_or(Ok(()), |name| Err(format!("{name} is not defined in {dir}")));
         }
         if !first.starts_with(|c: char| c.is_ascii_uppercase()) {
             return Ok(()); // Assume that the path belongs to an external crate.
         }
         let mut crates = self.paths.iter().filter_map(|path| path.strip_suffix("/Cargo.toml"));
-        let found = crates.any(|folder| path.iter().all(|name| is_defined(folder, name)));
+        let found = crates.any(|dir| path.iter().all(|name| is_defined(dir, name)));
         if found { Ok(()) } else { Err(format!("no crate defines {}", path.join("::"))) }
     }
 }
@@ -245,11 +252,11 @@ fn is_comment(line: &str) -> bool {
 fn paths_in(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| c.is_whitespace() || "()|,;".contains(c))
         .map(|word| word.trim_end_matches(['.', ':']))
-        .filter(|word| is_from_root(word) && ENDINGS.iter().any(|end| word.ends_with(end)))
+        .filter(|word| is_from_root(word) && EXTENSIONS.iter().any(|end| word.ends_with(end)))
 }
 
 fn is_from_root(path: &str) -> bool {
-    path.split_once('/').is_some_and(|(folder, _)| FOLDERS.contains(&folder))
+    path.split_once('/').is_some_and(|(dir, _)| ROOT_DIRS.contains(&dir))
 }
 
 /// Returns true if `file` equals `path` or is inside the directory `path`.
@@ -295,7 +302,7 @@ fn definitions(code: &str) -> HashSet<String> {
     for line in code.lines() {
         let mut before = "";
         for word in words(line) {
-            if DEFINE.contains(&before) {
+            if ITEM_KEYWORDS.contains(&before) {
                 defined.insert(word.to_owned());
             }
             before = word;
@@ -342,18 +349,18 @@ mod tests {
         let findings = check(&files);
         findings
             .into_iter()
-            .map(|finding| format!("{} {}", finding.place, finding.message))
+            .map(|finding| format!("{} {}", finding.location, finding.message))
             .collect()
     }
 
     fn messages(line: &str) -> Vec<String> {
-        let place = "docs/walks/put.md:1 ";
+        let location = "docs/walks/put.md:1 ";
         let messages = messages_on("docs/walks/put.md", line);
-        messages.iter().map(|message| message.strip_prefix(place).unwrap().to_owned()).collect()
+        messages.iter().map(|message| message.strip_prefix(location).unwrap().to_owned()).collect()
     }
 
     #[test]
-    fn what_exists_is_found() {
+    fn accepts_valid_references() {
         for line in [
             "`storage/raw.rs` `Checks::put` → `storage/shell` `write`",
             "`storage/shell/a.rs` `write` → `raw.rs` `put`, `Checks`",
@@ -367,10 +374,13 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_exist_is_reported() {
+    fn reports_dangling_references() {
         for (line, message) in [
             ("`storage/raw.rs` `get`", "get is not defined in crates/storage/src/raw.rs"),
-            ("`storage/raw.rs` `put` → `write`", "write is not defined in crates/storage/src/raw.rs"),
+            (
+                "`storage/raw.rs` `put` → `write`",
+                "write is not defined in crates/storage/src/raw.rs",
+            ),
             ("`storage/gone.rs`", "gone.rs does not exist in crate storage"),
             ("`gone.rs`", "gone.rs does not exist"),
             (
@@ -390,9 +400,10 @@ mod tests {
     }
 
     #[test]
-    fn what_names_nothing_of_ours_is_left_alone() {
+    fn ignores_external_names_and_plain_text() {
         for line in [
-            "`tokio::spawn`, `storage.engine`, `GET stores`, `storage/`, `region/id/N`, `put`, `POST`, `TK4002`",
+            "`tokio::spawn`, `storage.engine`, `GET stores`, `storage/`, `region/id/N`, `put`, \
+             `POST`, `TK4002`",
             "`crates/X/src/gone.rs`, `-path`, `a_max = 5`, `_ts`, `8 n`, a put and/or a get",
         ] {
             assert_eq!(messages(line), NOTHING, "{line}");
@@ -400,8 +411,10 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_a_comment_names_is_looked_for() {
-        let code = "//! Storage.\n/// See docs/gone.md, README.md and crates/gone.rs.\nfn f(_: docs/a.md) {}";
+    fn checks_docs_paths_in_comments() {
+        let code = "//! Storage.\n\
+             /// See docs/gone.md, README.md and crates/gone.rs.\n\
+             fn f(_: docs/a.md) {}";
         assert_eq!(
             messages_on("crates/storage/src/a.rs", code),
             ["crates/storage/src/a.rs:2 docs/gone.md does not exist"]
@@ -409,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_page_of_a_crate_is_checked_and_its_code_is_not() {
+    fn checks_crate_root_docs_but_not_item_docs() {
         let page =
             "//! See `raw.rs` and `gone.rs`.\n//! ```\n//! `gone.rs`\n//! ```\n\n/// `gone.rs`";
         assert_eq!(

@@ -50,7 +50,7 @@ pub(super) fn check(root: &Path, files: &[File]) -> anyhow::Result<Vec<Finding>>
 /// `name feature "x"`. Only workspace crates are checked, because external crates may use the same
 /// feature names.
 fn test_features(tree: &str) -> Vec<Finding> {
-    let ours: Vec<&str> = tree
+    let workspace_crates: Vec<&str> = tree
         .lines()
         .filter(|line| line.contains(" (/"))
         .filter_map(|line| line.split(' ').next())
@@ -64,7 +64,7 @@ fn test_features(tree: &str) -> Vec<Finding> {
             continue;
         };
         let feature = feature.trim_matches('"');
-        if ours.contains(&krate) && TEST_FEATURES.contains(&feature) {
+        if workspace_crates.contains(&krate) && TEST_FEATURES.contains(&feature) {
             findings.push(Finding::new(
                 format!("crates/{krate}"),
                 format!("test-only feature {feature} is enabled in the tinykv binary"),
@@ -83,11 +83,11 @@ fn versions(lock: &str) -> Vec<Finding> {
             lines.next().and_then(|line| line.strip_prefix("version = ")).unwrap_or_default();
         versions.entry(name.trim_matches('"')).or_default().push(version.trim_matches('"'));
     }
-    let twice = ONE_VERSION
+    let duplicates = ONE_VERSION
         .iter()
         .filter_map(|name| versions.get_key_value(name))
         .filter(|(_, versions)| versions.len() > 1);
-    twice
+    duplicates
         .map(|(name, versions)| {
             Finding::new(
                 "Cargo.lock",
@@ -102,20 +102,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_testing_feature_of_ours_is_found_and_one_of_others_is_not() {
-        let tree = "tinykv v0.1.0 (/x)\nengine v0.1.0 (/x)\nengine feature \"testing\"\nother feature \"sim\"\nother v1.0.0\n\
-                    engine feature \"fjall\"\n";
+    fn reports_test_features_of_workspace_crates_only() {
+        let tree = "tinykv v0.1.0 (/x)\n\
+             engine v0.1.0 (/x)\n\
+             engine feature \"testing\"\n\
+             other feature \"sim\"\n\
+             other v1.0.0\n\
+             engine feature \"fjall\"\n";
         let findings = test_features(tree);
         assert_eq!(
             findings,
-            [Finding::new("crates/engine", "test-only feature testing is enabled in the tinykv binary")]
+            [Finding::new(
+                "crates/engine",
+                "test-only feature testing is enabled in the tinykv binary"
+            )]
         );
     }
 
     #[test]
-    fn a_library_that_is_there_twice_is_found() {
-        let lock = "[[package]]\nname = \"tonic\"\nversion = \"0.13.0\"\n\n[[package]]\nname = \"tonic\"\nversion = \"0.14.0\"\n\n\
-                    [[package]]\nname = \"syn\"\nversion = \"1.0.0\"\n[[package]]\nname = \"syn\"\nversion = \"2.0.0\"\n";
+    fn reports_duplicate_request_path_library() {
+        let lock = "[[package]]\n\
+             name = \"tonic\"\n\
+             version = \"0.13.0\"\n\n\
+             [[package]]\n\
+             name = \"tonic\"\n\
+             version = \"0.14.0\"\n\n\
+             [[package]]\n\
+             name = \"syn\"\n\
+             version = \"1.0.0\"\n\
+             [[package]]\n\
+             name = \"syn\"\n\
+             version = \"2.0.0\"\n";
         assert_eq!(
             versions(lock),
             [Finding::new("Cargo.lock", "tonic is locked at multiple versions: 0.13.0, 0.14.0")]

@@ -50,11 +50,14 @@ fn check_file(file: &File) -> Vec<Finding> {
     if file.bytes > FILE_BYTES_MAX {
         findings.push(Finding::new(
             &file.path,
-            format!("the file has {} bytes, which exceeds the limit of {FILE_BYTES_MAX}", file.bytes),
+            format!(
+                "the file has {} bytes, which exceeds the limit of {FILE_BYTES_MAX}",
+                file.bytes
+            ),
         ));
     }
     first_line(file, &mut findings);
-    notes(file, &mut findings);
+    todo_markers(file, &mut findings);
     machine_paths(file, &mut findings);
     if file.is_rust() {
         let code = code_only(file.text.as_deref().unwrap_or_default());
@@ -67,10 +70,12 @@ fn check_file(file: &File) -> Vec<Finding> {
 fn first_line(file: &File, findings: &mut Vec<Finding>) {
     let first = file.text.as_deref().unwrap_or_default().lines().next().unwrap_or_default();
     if file.is_rust() && !first.starts_with("//!") {
-        findings
-            .push(Finding::new(&file.path, "the file does not begin with //! and a module description"));
+        findings.push(Finding::new(
+            &file.path,
+            "the file does not begin with //! and a module description",
+        ));
     }
-    let in_golden = file.path.split('/').any(|folder| folder == "golden");
+    let in_golden = file.path.split('/').any(|dir| dir == "golden");
     if in_golden && !file.is_rust() && !first.starts_with('#') {
         findings.push(Finding::new(
             &file.path,
@@ -80,11 +85,11 @@ fn first_line(file: &File, findings: &mut Vec<Finding>) {
 }
 
 /// Requires every to-do marker to reference an issue, so that the work is tracked.
-fn notes(file: &File, findings: &mut Vec<Finding>) {
+fn todo_markers(file: &File, findings: &mut Vec<Finding>) {
     for (number, line) in file.lines() {
-        for note in [concat!("TO", "DO"), concat!("FIX", "ME")] {
-            for (at, _) in line.match_indices(note) {
-                let end = &line[at + note.len()..];
+        for marker in [concat!("TO", "DO"), concat!("FIX", "ME")] {
+            for (at, _) in line.match_indices(marker) {
+                let end = &line[at + marker.len()..];
                 let digits =
                     end.strip_prefix("(#").map(|rest| rest.split(')').next().unwrap_or_default());
                 let has_issue = digits.is_some_and(|digits| {
@@ -93,10 +98,10 @@ fn notes(file: &File, findings: &mut Vec<Finding>) {
                 let is_word = !line[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_')
                     && !end.starts_with(|c: char| c.is_alphanumeric() || c == '_');
                 if is_word && !has_issue {
-                    let place = format!("{}:{number}", file.path);
+                    let location = format!("{}:{number}", file.path);
                     findings.push(Finding::new(
-                        place,
-                        format!("{note} without an issue; write {note}(#12)"),
+                        location,
+                        format!("{marker} without an issue; write {marker}(#12)"),
                     ));
                 }
             }
@@ -139,10 +144,7 @@ fn unsafe_code(file: &File, code: &str, findings: &mut Vec<Finding>) {
         || file.path.ends_with("/src/main.rs")
         || file.path.contains("/src/bin/");
     if is_root && !code.contains("#![forbid(unsafe_code)]") {
-        findings.push(Finding::new(
-            &file.path,
-            "crate root without #![forbid(unsafe_code)]",
-        ));
+        findings.push(Finding::new(&file.path, "crate root without #![forbid(unsafe_code)]"));
     }
 }
 
@@ -160,9 +162,11 @@ fn core(file: &File, code: &str, findings: &mut Vec<Finding>) {
     }
     for (number, name) in names(without_tests(code)).filter(|(_, name)| NOT_IN_CORES.contains(name))
     {
-        let place = format!("{}:{number}", file.path);
-        findings
-            .push(Finding::new(place, format!("a core uses `{name}`, which is only allowed under shell/")));
+        let location = format!("{}:{number}", file.path);
+        findings.push(Finding::new(
+            location,
+            format!("a core uses `{name}`, which is only allowed under shell/"),
+        ));
     }
 }
 
@@ -173,7 +177,7 @@ mod tests {
     fn messages(path: &str, text: &str) -> Vec<String> {
         check(&[File::fake(path, text)])
             .into_iter()
-            .map(|finding| format!("{} {}", finding.place, finding.message))
+            .map(|finding| format!("{} {}", finding.location, finding.message))
             .collect()
     }
 
@@ -183,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn planted_faults_are_found() {
+    fn reports_each_rule_violation() {
         assert_finds("crates/types/src/a.rs", "fn f() {}", "does not begin with //!");
         assert_finds("crates/raft/tests/golden/a.txt", "tick 1\n", "does not begin with #");
         assert_finds(
@@ -206,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_fine_is_not_found() {
+    fn accepts_valid_files() {
         for (path, text) in [
             ("crates/raft/tests/golden/a.txt", "# A property.\ntick 1\n"),
             ("docs/a.md", concat!("TO", "DO(#12) and TO", "DOs, ~/ro", "ot/x")),

@@ -8,50 +8,52 @@ use tokio::time::{Instant, sleep};
 use types::Bytes;
 
 use super::*;
-use crate::{PieceId, Repository, Storage as _, shell::lease::LEASE};
+use crate::{ChunkId, Repository, Storage as _, shell::lease::LEASE};
 
 const KEYS: [(&str, &str); 2] =
     [("AWS_ACCESS_KEY_ID", "some"), ("AWS_SECRET_ACCESS_KEY", "secret")];
 
-fn place(name: &str, variables: &[(&str, &str)]) -> Result<Objects> {
-    Objects::s3(name, |wanted| {
+fn storage(name: &str, variables: &[(&str, &str)]) -> Result<ObjectStorage> {
+    ObjectStorage::s3(name, |wanted| {
         let found = variables.iter().find(|(name, _)| *name == wanted)?;
         Some(found.1.to_owned())
     })
 }
 
 #[test]
-fn a_place_has_a_bucket_a_prefix_and_both_keys() {
+fn storage_requires_valid_url_and_credentials() {
     let endpoint = ("AWS_ENDPOINT_URL", "http://127.0.0.1:1/");
     let variables = [&KEYS[..], &[endpoint]].concat();
     for name in ["s3://bucket", "s3://bucket/", "s3://bucket/a/b/"] {
-        assert!(place(name, &variables).is_ok(), "{name}");
+        assert!(storage(name, &variables).is_ok(), "{name}");
     }
     for name in ["s3://", "s3:///a", "s3://bucket/a//b", "bucket"] {
-        assert!(place(name, &variables).is_err(), "{name}");
+        assert!(storage(name, &variables).is_err(), "{name}");
     }
     for missing in 0..2 {
-        let error = place("s3://bucket", &[KEYS[1 - missing], endpoint]).unwrap_err();
+        let error = storage("s3://bucket", &[KEYS[1 - missing], endpoint]).unwrap_err();
         assert_eq!(error.to_string(), format!("s3://bucket: {} is not set", KEYS[missing].0));
     }
     for endpoint in ["127.0.0.1:1", "ftp://127.0.0.1", "/a"] {
         let variables = [&KEYS[..], &[("AWS_ENDPOINT_URL", endpoint)]].concat();
-        assert!(place("s3://bucket", &variables).is_err(), "{endpoint}");
+        assert!(storage("s3://bucket", &variables).is_err(), "{endpoint}");
     }
 }
 
 #[tokio::test]
-async fn no_other_server_is_spoken_to() {
+async fn client_blocks_requests_to_other_hosts() {
     let http = connect("http://127.0.0.1:1").unwrap();
     let request = http::Request::get("http://127.0.0.1:2/a").body(HttpRequestBody::empty());
     let error = http.execute(request.unwrap()).await.unwrap_err();
-    assert!(error.to_string().contains("127.0.0.1:2/a blocked: it is not the configured S3 endpoint"));
+    assert!(
+        error.to_string().contains("127.0.0.1:2/a blocked: it is not the configured S3 endpoint")
+    );
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     /// The server neither applies the request nor responds.
-    Mute,
+    Hang,
     /// The server applies the request, and the connection breaks.
     LoseResponse,
     /// The server applies the request and responds with status 500.
@@ -60,7 +62,7 @@ enum Fault {
     Stall,
 }
 
-const FAULTS: [Fault; 4] = [Fault::Mute, Fault::LoseResponse, Fault::ServerError, Fault::Stall];
+const FAULTS: [Fault; 4] = [Fault::Hang, Fault::LoseResponse, Fault::ServerError, Fault::Stall];
 
 #[derive(Debug, Default)]
 struct State {
@@ -76,9 +78,10 @@ struct State {
 struct Server(Arc<Mutex<State>>);
 
 impl Server {
-    fn place(&self, name: &str) -> Objects {
+    fn storage(&self, name: &str) -> ObjectStorage {
         let variable = |name: &str| Some(KEYS.iter().find(|key| key.0 == name)?.1.to_owned());
-        Objects::s3_over(name, variable, |_| Ok(HttpClient::new(self.clone()))).unwrap()
+        ObjectStorage::s3_with_client(name, variable, |_| Ok(HttpClient::new(self.clone())))
+            .unwrap()
     }
 
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
@@ -93,7 +96,7 @@ impl State {
             let value = request.headers.get(name).filter(|_| self.ignored_header != Some(name));
             value.map(|value| value.to_str().unwrap())
         };
-        let tag = |body: &Bytes| format!("\"{}\"", PieceId::of(body));
+        let tag = |body: &Bytes| format!("\"{}\"", ChunkId::of(body));
         let found = self.objects.get(&key).cloned();
         let is_rejected = (header("If-None-Match").is_some() && found.is_some())
             || header("If-Match")
@@ -147,13 +150,13 @@ impl HttpService for Server {
             state.requests += 1;
             state.fault.filter(|(number, _)| *number == state.requests).map(|(_, fault)| fault)
         };
-        if fault == Some(Fault::Mute) {
+        if fault == Some(Fault::Hang) {
             return std::future::pending().await;
         }
         let response = self.state().apply(&request, body);
         match fault {
             Some(Fault::LoseResponse) => {
-                Err(HttpError::new(HttpErrorKind::Interrupted, Refusal::Silent))
+                Err(HttpError::new(HttpErrorKind::Interrupted, RequestError::NoResponse))
             }
             Some(Fault::ServerError) => {
                 Ok(http::Response::builder().status(500).body(Bytes::new().into()).unwrap())
@@ -169,45 +172,49 @@ impl HttpService for Server {
 }
 
 /// Exercises every request type, and holds the lock across several renewals.
-async fn work(place: &Objects) -> Result<()> {
-    let lock = place.lock().await?;
-    place.put("pieces/1", b"contents".to_vec()).await?;
+async fn run_workload(storage: &ObjectStorage) -> Result<()> {
+    let lock = storage.lock().await?;
+    storage.put("pieces/1", b"contents".to_vec()).await?;
     sleep(LEASE).await;
-    assert_eq!(place.get("pieces/1").await?, Some("contents".into()));
-    assert_eq!(place.list("pieces").await?, ["1"]);
-    assert!(place.remove_unless_pinned("pieces/1").await?);
-    place.unlock(lock).await;
+    assert_eq!(storage.get("pieces/1").await?, Some("contents".into()));
+    assert_eq!(storage.list("pieces").await?, ["1"]);
+    assert!(storage.remove_unless_pinned("pieces/1").await?);
+    storage.unlock(lock).await;
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_single_faulty_request_fails_a_writer_or_makes_it_wait_for_its_own_lock() {
+async fn writer_tolerates_any_single_request_fault() {
     let healthy = Server::default();
-    work(&healthy.place("s3://b/p")).await.unwrap();
+    run_workload(&healthy.storage("s3://b/p")).await.unwrap();
     let requests = healthy.state().requests;
     assert!(15 < requests, "{requests}");
     for (number, fault) in (1..=requests).flat_map(|number| FAULTS.map(|fault| (number, fault))) {
-        let (server, began) = (Server::default(), Instant::now());
+        let (server, started) = (Server::default(), Instant::now());
         server.state().fault = Some((number, fault));
-        assert_eq!(work(&server.place("s3://b/p")).await, Ok(()), "{fault:?} at request {number}");
-        assert!(began.elapsed() < 2 * LEASE, "{fault:?} at request {number}");
+        assert_eq!(
+            run_workload(&server.storage("s3://b/p")).await,
+            Ok(()),
+            "{fault:?} at request {number}"
+        );
+        assert!(started.elapsed() < 2 * LEASE, "{fault:?} at request {number}");
         assert_eq!(server.state().objects, BTreeMap::new(), "{fault:?} at request {number}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_ignores_a_precondition_is_rejected() {
+async fn server_ignoring_preconditions_is_rejected() {
     for header in ["If-None-Match", "If-Match"] {
         let server = Server::default();
         server.state().ignored_header = Some(header);
-        let error = server.place("s3://b/p").lock().await.unwrap_err();
+        let error = server.storage("s3://b/p").lock().await.unwrap_err();
         assert_eq!(error, Error::Unconditional { name: "s3://b/p".to_owned(), header });
         assert_eq!(server.state().objects, BTreeMap::new());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_nested_repository_is_invisible() {
+async fn nested_repository_is_not_listed() {
     let server = Server::default();
     for key in [
         "p/backups/20260101-000000-000",
@@ -217,6 +224,6 @@ async fn a_nested_repository_is_invisible() {
     ] {
         server.state().objects.insert(key.to_owned(), Bytes::new());
     }
-    let repository = Repository::new(Arc::new(server.place("s3://b/p")));
+    let repository = Repository::new(Arc::new(server.storage("s3://b/p")));
     assert_eq!(repository.names().await.unwrap(), ["20260101-000000-000"]);
 }

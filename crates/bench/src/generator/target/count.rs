@@ -20,17 +20,17 @@ use crate::{error::OpError, generator::sql};
 /// Returns an error if a store rejects a request or does not respond.
 pub(crate) async fn count(target: &TikvTarget) -> Result<u64, OpError> {
     let (routes, dataset) = (target.routes(), target.dataset());
-    let (mut start, mut counted) = (dataset.key(0), 0);
-    let (mut attempt, mut turned_away) = (0, None);
+    let (mut start, mut total) = (dataset.key(0), 0);
+    let (mut attempt, mut last_rejection) = (0, None);
     while start < *dataset.end() {
-        let route = match turned_away.take() {
+        let route = match last_rejection.take() {
             Some((route, error)) => recover(routes, &start, route, error, attempt).await?,
             None => routes.of_key(&start).await?,
         };
         let end = route.end_before(dataset.end()).clone();
         let request = Request {
             context: Some(route.context.clone()),
-            tp: sql::PLAN,
+            tp: sql::REQ_TYPE_DAG,
             data: sql::count_plan().into(),
             ranges: vec![KeyRange { start: start.clone(), end: end.clone() }],
             start_ts: target.version(),
@@ -42,17 +42,17 @@ pub(crate) async fn count(target: &TikvTarget) -> Result<u64, OpError> {
             wire::unary(&mut client, "/tikvpb.Tikv/Coprocessor", frame).await?;
         if let Some(error) = response.region_error {
             attempt += 1;
-            turned_away = Some((Rc::clone(&route), *error));
+            last_rejection = Some((Rc::clone(&route), *error));
             continue;
         }
         if response.locked.is_some() {
             return Err(OpError::Locked);
         }
         if !response.other_error.is_empty() {
-            return Err(OpError::Refused(response.other_error));
+            return Err(OpError::Rejected(response.other_error));
         }
-        counted += sql::counted(response.data).map_err(|_| OpError::Mismatch)?;
+        total += sql::decode_count(response.data).map_err(|_| OpError::Mismatch)?;
         (attempt, start) = (0, end);
     }
-    Ok(counted)
+    Ok(total)
 }

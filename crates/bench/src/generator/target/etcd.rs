@@ -55,7 +55,7 @@ const PROGRAM: &str = "etcd";
 const READY_SECONDS: u64 = 20;
 
 /// The poll interval while waiting for a leader.
-const READY_PAUSE: Duration = Duration::from_millis(50);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The maximum number of operations per transaction, which is etcd's default limit.
 const TXN_OPS_MAX: usize = 128;
@@ -89,14 +89,14 @@ impl EtcdTarget {
     ) -> Result<EtcdTarget, Error> {
         let mut members = Members::start(members, data_dir)?;
         let leader = members.leader().await?;
-        let heard = Rc::<Heard>::default();
+        let shared = Rc::<SharedState>::default();
         let connections = (0..connections)
             .map(|_| {
                 let client =
                     UnaryClient::new(routes::channel(&leader, &client::Security::default())?);
                 let client = client.max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
-                let (dataset, heard) = (dataset.clone(), heard.clone());
-                Ok(EtcdConnection { client, dataset, heard, reads })
+                let (dataset, shared) = (dataset.clone(), shared.clone());
+                Ok(EtcdConnection { client, dataset, shared, reads })
             })
             .collect::<Result<_, Error>>()?;
         let servers = Servers {
@@ -134,13 +134,13 @@ impl Target for EtcdTarget {
     }
 
     fn conflicts(&self) -> Option<u64> {
-        self.connections.first().map(|connection| connection.heard.conflicts.get())
+        self.connections.first().map(|connection| connection.shared.conflicts.get())
     }
 }
 
 /// State shared by all connections to the cluster.
 #[derive(Debug, Default)]
-struct Heard {
+struct SharedState {
     /// The latest revision seen in a `Txn` response.
     revision: Cell<i64>,
     /// The number of transaction retries due to conflicts.
@@ -152,7 +152,7 @@ struct Heard {
 pub(crate) struct EtcdConnection {
     client: UnaryClient,
     dataset: Rc<Dataset>,
-    heard: Rc<Heard>,
+    shared: Rc<SharedState>,
     reads: Reads,
 }
 
@@ -178,7 +178,7 @@ impl EtcdConnection {
     fn verify(&self, key: &Bytes, response: &RangeResponse) -> Result<(), OpError> {
         match response.kvs.first() {
             Some(pair) => self.dataset.verify(key, &pair.value),
-            None => self.dataset.absent(key),
+            None => self.dataset.verify_absent(key),
         }
     }
 
@@ -187,13 +187,13 @@ impl EtcdConnection {
         let response: TxnResponse =
             wire::unary(&mut self.client, "/etcdserverpb.KV/Txn", proto::frame(&request)).await?;
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
-        self.heard.revision.set(self.heard.revision.get().max(revision));
+        self.shared.revision.set(self.shared.revision.get().max(revision));
         Ok(response)
     }
 
     /// Attempts a transaction once. Returns false if it conflicted with another write.
     async fn read_and_write(&mut self, Txn { reads, writes }: &Txn) -> Result<bool, OpError> {
-        let mut begin = self.heard.revision.get();
+        let mut begin = self.shared.revision.get();
         if !reads.is_empty() {
             let read = |key| request_op::Request::RequestRange(range_of(key));
             let success = reads.iter().map(|key| RequestOp { request: Some(read(key)) }).collect();
@@ -203,7 +203,7 @@ impl EtcdConnection {
                 match response {
                     Some(response_op::Response::ResponseRange(found)) => self.verify(key, found)?,
                     _ => {
-                        return Err(OpError::Refused(
+                        return Err(OpError::Rejected(
                             "response type does not match the request".to_owned(),
                         ));
                     }
@@ -262,13 +262,13 @@ impl Connection for EtcdConnection {
             }
             Op::Txn(txn) => {
                 while !self.read_and_write(&txn).await? {
-                    self.heard.conflicts.set(self.heard.conflicts.get() + 1);
+                    self.shared.conflicts.set(self.shared.conflicts.get() + 1);
                 }
                 Ok(())
             }
-            Op::Transfer(_) | Op::Increment => {
-                Err(OpError::Refused("transfers and increments are not implemented for etcd".to_owned()))
-            }
+            Op::Transfer(_) | Op::Increment => Err(OpError::Rejected(
+                "transfers and increments are not implemented for etcd".to_owned(),
+            )),
         }
     }
 
@@ -283,7 +283,7 @@ impl Connection for EtcdConnection {
 /// The processes and data directory of an etcd cluster. Dropping it kills the processes and deletes
 /// the directory.
 struct Members {
-    folder: PathBuf,
+    directory: PathBuf,
     members: Vec<Member>,
 }
 
@@ -297,15 +297,15 @@ struct Member {
 impl Members {
     fn start(count: usize, data_dir: Option<&Path>) -> Result<Members, Error> {
         let parent = data_dir.map_or_else(std::env::temp_dir, Path::to_path_buf);
-        let folder = parent.join(format!("tinykv-bench-etcd-{}", std::process::id()));
-        let file = |source| Error::File { path: folder.clone(), source };
-        fs::create_dir_all(&folder).map_err(file)?;
+        let directory = parent.join(format!("tinykv-bench-etcd-{}", std::process::id()));
+        let file = |source| Error::File { path: directory.clone(), source };
+        fs::create_dir_all(&directory).map_err(file)?;
         // From here on, dropping `members` cleans up the directory on any error.
-        let mut members = Members { folder, members: Vec::new() };
-        warn_if_in_memory(&members.folder);
+        let mut members = Members { directory, members: Vec::new() };
+        warn_if_in_memory(&members.directory);
 
         let ports =
-            free_ports(count * 2).map_err(|source| Error::Machine { what: "allocate ports", source })?;
+            free_ports(count * 2).map_err(|source| Error::Os { what: "allocate ports", source })?;
         let (client_ports, peer_ports) = ports.split_at(count);
         let cluster: Vec<String> = peer_ports
             .iter()
@@ -314,7 +314,7 @@ impl Members {
             .collect();
         for (index, (client_port, peer_port)) in client_ports.iter().zip(peer_ports).enumerate() {
             let member = Member::start(
-                &members.folder,
+                &members.directory,
                 &name(index),
                 *client_port,
                 *peer_port,
@@ -333,7 +333,8 @@ impl Members {
             let mut ready = 0;
             for member in &mut self.members {
                 if let Ok(Some(status)) = member.process.try_wait() {
-                    let reason = format!("process exited with {status}: {}", last_line(&member.log));
+                    let reason =
+                        format!("process exited with {status}: {}", last_line(&member.log));
                     return Err(Error::Program { program: PROGRAM, reason });
                 }
                 let mut client = MaintenanceClient::new(routes::channel(
@@ -365,7 +366,7 @@ impl Members {
                         reason,
                     });
                 }
-                _ => tokio::time::sleep(READY_PAUSE).await,
+                _ => tokio::time::sleep(READY_POLL_INTERVAL).await,
             }
         }
     }
@@ -373,13 +374,13 @@ impl Members {
 
 impl Member {
     fn start(
-        folder: &Path,
+        directory: &Path,
         name: &str,
         client_port: u16,
         peer_port: u16,
         cluster: &str,
     ) -> Result<Member, Error> {
-        let log = folder.join(format!("{name}.log"));
+        let log = directory.join(format!("{name}.log"));
         let file = |source| Error::File { path: log.clone(), source };
         let output = File::create(&log).map_err(file)?;
         let errors = output.try_clone().map_err(file)?;
@@ -388,17 +389,17 @@ impl Member {
         let mut command = Command::new(PROGRAM);
         // Remove the user's ETCD_* environment variables, which would override etcd's defaults and
         // skew the results.
-        let foreign: Vec<OsString> = std::env::vars_os()
+        let inherited: Vec<OsString> = std::env::vars_os()
             .map(|(name, _)| name)
             .filter(|name| name.to_string_lossy().starts_with("ETCD_"))
             .collect();
-        foreign.iter().for_each(|name| {
+        inherited.iter().for_each(|name| {
             command.env_remove(name);
         });
         command
             .args(["--name", name])
             .arg("--data-dir")
-            .arg(folder.join(name))
+            .arg(directory.join(name))
             .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
             .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
             .args(["--initial-cluster", cluster, "--initial-cluster-state", "new"])
@@ -408,7 +409,9 @@ impl Member {
             .stderr(errors);
         let process = command.spawn().map_err(|error| Error::Program {
             program: PROGRAM,
-            reason: format!("{error} (etcd must be in PATH; on Debian, install the etcd-server package)"),
+            reason: format!(
+                "{error} (etcd must be in PATH; on Debian, install the etcd-server package)"
+            ),
         })?;
         Ok(Member { process, address: format!("127.0.0.1:{client_port}"), log })
     }
@@ -421,7 +424,7 @@ impl Drop for Members {
             let _ = member.process.kill();
             let _ = member.process.wait();
         }
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 

@@ -9,11 +9,11 @@
 //! Invariant: a request is `Ok` only if the response reports success and, for reads, the value's
 //! checksum matches its key.
 
+pub(crate) mod cluster;
 pub(crate) mod count;
 pub(crate) mod echo;
 pub(crate) mod etcd;
-pub(crate) mod free;
-pub(crate) mod reach;
+pub(crate) mod passthrough;
 mod request;
 mod response;
 pub(crate) mod routes;
@@ -147,7 +147,7 @@ pub(crate) trait Target {
 
     /// Finishes a run after its last window. Waits for background work to complete, and audits the
     /// data if the workload supports that.
-    fn conclude<'a>(
+    fn finish_run<'a>(
         &'a self,
         _last: &'a Recording,
     ) -> LocalFuture<'a, Result<Option<Audit>, Error>> {

@@ -5,14 +5,14 @@ use crate::{
     error::OpError,
     generator::{
         keys::Dataset,
-        workload::{Ask, Op},
+        workload::{Op, ReadMethod},
     },
 };
 
 /// Returns the error for an operation, such as a transaction, that cannot be sent as a single
 /// request.
-pub(super) fn no_request() -> OpError {
-    OpError::Refused("operation is not supported on a single-request connection".to_owned())
+pub(super) fn unsupported_op() -> OpError {
+    OpError::Rejected("operation is not supported on a single-request connection".to_owned())
 }
 
 /// Builds the first request of `op`, addressed to the region of `route`.
@@ -24,19 +24,19 @@ pub(super) fn request_of<'a>(
 ) -> Result<Request<'a>, OpError> {
     Ok(match (op, reads) {
         (Op::Get { key } | Op::Modify { key, .. }, None) => Request::RawGet { key },
-        (Op::Get { key }, Some(&SnapshotReads { version, ask, .. })) => {
-            match (ask, dataset.stored()) {
-                (Ask::Get, _) => Request::Get { key, version },
-                (Ask::Query, Some(stored)) => {
-                    Request::Query { plan: stored.point_plan(), key, version }
+        (Op::Get { key }, Some(&SnapshotReads { version, read_method: ask, .. })) => {
+            match (ask, dataset.table_part()) {
+                (ReadMethod::Get, _) => Request::Get { key, version },
+                (ReadMethod::Query, Some(part)) => {
+                    Request::Query { plan: part.point_plan(), key, version }
                 }
-                (Ask::Query, None) => return Err(no_request()),
+                (ReadMethod::Query, None) => return Err(unsupported_op()),
             }
         }
         (Op::Put { key, value }, None) => Request::RawPut { key, value },
         (Op::Scan { start, limit }, None) => {
             Request::RawScan { start, end: route.end_before(dataset.end()), limit: *limit }
         }
-        _ => return Err(no_request()),
+        _ => return Err(unsupported_op()),
     })
 }

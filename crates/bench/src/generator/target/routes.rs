@@ -11,7 +11,7 @@
 use std::{cell::RefCell, collections::HashMap, rc::Rc, time::Duration};
 
 use bytes::Bytes;
-use client::{Client, KeyLayout, Security, backoff::Obstacle, dial::Way, request::Target};
+use client::{Client, KeyLayout, Security, backoff::BackoffReason, dial::Dialer, request::Target};
 use proto::{errorpb, kvrpcpb};
 use tokio::sync::Mutex;
 use tonic::{client::Grpc, transport::Channel};
@@ -26,8 +26,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Creates a channel that connects on first use. All targets use the same channel settings.
 pub(super) fn channel(address: &str, security: &Security) -> Result<Channel, Error> {
     // etcd closes connections that send keepalive pings while idle.
-    let way = Way::to(address, CONNECT_TIMEOUT, security)?;
-    Ok(way.with(|endpoint| endpoint.keep_alive_while_idle(false)).connect_lazy())
+    let dialer = Dialer::to(address, CONNECT_TIMEOUT, security)?;
+    Ok(dialer.with(|endpoint| endpoint.keep_alive_while_idle(false)).connect_lazy())
 }
 
 /// A store and the connections to it.
@@ -41,8 +41,8 @@ pub(crate) struct Store {
 
 impl Store {
     fn open(target: &Target, connections: usize, security: &Security) -> Result<Rc<Store>, Error> {
-        let way = Way::to_store(&target.address, CONNECT_TIMEOUT, security)?;
-        let channels = (0..connections).map(|_| way.connect_lazy()).collect();
+        let dialer = Dialer::to_store(&target.address, CONNECT_TIMEOUT, security)?;
+        let channels = (0..connections).map(|_| dialer.connect_lazy()).collect();
         Ok(Rc::new(Store { id: target.store, channels }))
     }
 
@@ -129,7 +129,7 @@ pub(crate) struct Routes {
     /// The client that locates regions, or `None` for the echo server.
     client: Option<Client>,
     /// Serializes lookups, so that concurrent requests for the same region reuse the first result.
-    looking: Mutex<()>,
+    lookup_lock: Mutex<()>,
 }
 
 impl Routes {
@@ -157,8 +157,9 @@ impl Routes {
     }
 
     fn new(client: Option<Client>, layout: KeyLayout, connections: usize) -> Routes {
-        let (table, stores, looking) = (RefCell::default(), RefCell::default(), Mutex::default());
-        Routes { layout, connections, table, stores, client, looking }
+        let (table, stores, lookup_lock) =
+            (RefCell::default(), RefCell::default(), Mutex::default());
+        Routes { layout, connections, table, stores, client, lookup_lock }
     }
 
     /// Looks up and caches the routes for all keys from `first` to `last`, inclusive.
@@ -197,22 +198,24 @@ impl Routes {
     pub(crate) fn forget(&self, store: StoreId) {
         let Some(client) = &self.client else { return };
         self.table.borrow_mut().0.retain(|route| {
-            let is_there = route.store.id == store;
-            if is_there {
-                client.unanswered(&route.target);
+            let is_on_store = route.store.id == store;
+            if is_on_store {
+                client.on_store_failure(&route.target);
             }
-            !is_there
+            !is_on_store
         });
     }
 
     /// Reports a region error for `route` to the client, and returns the backoff reason.
-    pub(crate) fn refused(
+    pub(crate) fn on_region_error(
         &self,
         route: &Route,
         error: errorpb::Error,
-    ) -> Result<Obstacle, OpError> {
+    ) -> Result<BackoffReason, OpError> {
         let Some(client) = &self.client else { return Err(OpError::Region(error.message)) };
-        client.refused(&route.target, error).map_err(|error| OpError::Region(error.to_string()))
+        client
+            .on_region_error(&route.target, error)
+            .map_err(|error| OpError::Region(error.to_string()))
     }
 
     /// Returns a fresh route for `key`. Uses the cached route unless it is `rejected`, and
@@ -220,16 +223,18 @@ impl Routes {
     pub(crate) async fn find_other(
         &self,
         key: &[u8],
-        refused: Option<&Rc<Route>>,
+        rejected: Option<&Rc<Route>>,
     ) -> Result<Rc<Route>, OpError> {
-        let _looking = self.looking.lock().await;
+        let _guard = self.lookup_lock.lock().await;
         // Another task may have refreshed the route while this one waited for the lock.
-        let known = self.find(key);
-        if let Some(route) = known.filter(|route| refused.is_none_or(|old| !Rc::ptr_eq(route, old)))
+        let cached = self.find(key);
+        if let Some(route) =
+            cached.filter(|route| rejected.is_none_or(|old| !Rc::ptr_eq(route, old)))
         {
             return Ok(route);
         }
-        let client = self.client.as_ref().ok_or_else(|| OpError::Region("no route for key".to_owned()))?;
+        let client =
+            self.client.as_ref().ok_or_else(|| OpError::Region("no route for key".to_owned()))?;
         let found = self.look_up(client, &Bytes::copy_from_slice(key)).await;
         found.map_err(|error| OpError::Region(error.to_string()))
     }
@@ -240,15 +245,16 @@ impl Routes {
         let bound = |bound: &Bytes| {
             self.layout.request_bound(bound).ok_or_else(|| {
                 Error::Usage(format!(
-                    "boundary key {} of region {} is invalid in this API mode; check that --api matches the cluster's storage.api",
+                    "boundary key {} of region {} is invalid in this API mode; check that --api \
+                     matches the cluster's storage.api",
                     key::display(bound),
                     found.target.context.region_id
                 ))
             })
         };
         let range = KeyRange { start: bound(&found.range.start)?, end: bound(&found.range.end)? };
-        let known = self.stores.borrow().get(&found.target.store).cloned();
-        let store = match known {
+        let cached = self.stores.borrow().get(&found.target.store).cloned();
+        let store = match cached {
             Some(store) => store,
             None => {
                 let store = Store::open(&found.target, self.connections, client.security())?;
@@ -266,7 +272,7 @@ impl Routes {
 pub(super) const ATTEMPTS: u32 = 12;
 
 /// Returns the backoff before retry number `attempt`: 10 ms × 2^`attempt`, capped at 500 ms.
-pub(super) fn pause(attempt: u32) -> Duration {
+pub(super) fn backoff(attempt: u32) -> Duration {
     Duration::from_millis(10 << attempt.min(6)).min(Duration::from_millis(500))
 }
 
@@ -281,11 +287,11 @@ pub(super) async fn recover(
     if attempt >= ATTEMPTS {
         return Err(OpError::Region(error.message));
     }
-    let obstacle = routes.refused(&route, error)?;
+    let reason = routes.on_region_error(&route, error)?;
     // Retry a stale route immediately the first time. After that, back off to let the scheduler
     // catch up.
-    if obstacle != Obstacle::Route || 1 < attempt {
-        tokio::time::sleep(pause(attempt)).await;
+    if reason != BackoffReason::Route || 1 < attempt {
+        tokio::time::sleep(backoff(attempt)).await;
     }
     routes.find_other(key, Some(&route)).await
 }
@@ -315,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_route_replaces_what_it_overlaps() {
+    fn insert_replaces_overlapping_routes() {
         let mut table = RouteTable::default();
         table.insert(route("", ""));
         table.insert(route("m", ""));
@@ -328,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_are_not_found() {
+    fn keys_in_gaps_have_no_route() {
         let mut table = RouteTable::default();
         table.insert(route("b", "d"));
         table.insert(route("f", ""));
@@ -340,9 +346,9 @@ mod tests {
     }
 
     #[test]
-    fn pauses_grow_and_stay_below_half_a_second() {
+    fn backoff_doubles_up_to_cap() {
         assert_eq!(
-            [1, 2, 6, 7, 100].map(|attempt| pause(attempt).as_millis()),
+            [1, 2, 6, 7, 100].map(|attempt| backoff(attempt).as_millis()),
             [20, 40, 500, 500, 500]
         );
     }

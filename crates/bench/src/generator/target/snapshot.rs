@@ -8,10 +8,10 @@ use bytes::Bytes;
 use client::{KeyLayout, Snapshot};
 use proto::{coprocessor, kvrpcpb};
 
-use super::response::Answer;
+use super::response::Outcome;
 use crate::{
     error::OpError,
-    generator::{keys::Dataset, workload::Ask},
+    generator::{keys::Dataset, workload::ReadMethod},
 };
 
 /// The timestamp and method used for snapshot reads.
@@ -19,7 +19,7 @@ use crate::{
 pub(crate) struct SnapshotReads {
     /// The snapshot timestamp. Reads see all commits at or before it.
     pub(super) version: u64,
-    pub(super) ask: Ask,
+    pub(super) read_method: ReadMethod,
     /// The client snapshot used to read locked keys, and the key layout needed to derive user keys
     /// for it. `None` for the echo server, which has no locks.
     client: Option<(Snapshot, KeyLayout)>,
@@ -27,13 +27,21 @@ pub(crate) struct SnapshotReads {
 
 impl SnapshotReads {
     /// Creates reads at `snapshot`, for request keys in `layout`.
-    pub(super) fn new(snapshot: Snapshot, layout: KeyLayout, ask: Ask) -> SnapshotReads {
-        SnapshotReads { version: snapshot.version().0, ask, client: Some((snapshot, layout)) }
+    pub(super) fn new(
+        snapshot: Snapshot,
+        layout: KeyLayout,
+        read_method: ReadMethod,
+    ) -> SnapshotReads {
+        SnapshotReads {
+            version: snapshot.version().0,
+            read_method,
+            client: Some((snapshot, layout)),
+        }
     }
 
     /// Creates KvGet reads for the echo server, which has no data or locks.
-    pub(crate) fn of_nothing() -> SnapshotReads {
-        SnapshotReads { version: 1, ask: Ask::Get, client: None }
+    pub(crate) fn for_echo() -> SnapshotReads {
+        SnapshotReads { version: 1, read_method: ReadMethod::Get, client: None }
     }
 }
 
@@ -48,43 +56,49 @@ pub(super) async fn read_locked(
     let user_key = layout.user_key(key).unwrap_or_default();
     match snapshot.get(user_key).await? {
         Some(value) => dataset.verify(key, &value),
-        None => dataset.absent(key),
+        None => dataset.verify_absent(key),
     }
 }
 
 /// Checks a `KvGet` response.
-pub(super) fn read_answer(dataset: &Dataset, key: &[u8], response: kvrpcpb::GetResponse) -> Answer {
+pub(super) fn check_kv_get(
+    dataset: &Dataset,
+    key: &[u8],
+    response: kvrpcpb::GetResponse,
+) -> Outcome {
     if let Some(error) = response.region_error {
-        return Answer::RegionError(error);
+        return Outcome::RegionError(error);
     }
-    Answer::Done(match response.error {
+    Outcome::Done(match response.error {
         Some(error) if error.locked.is_some() => Err(OpError::Locked),
-        Some(error) => Err(OpError::Refused(format!("{error:?}"))),
-        None if response.not_found => dataset.absent(key),
+        Some(error) => Err(OpError::Rejected(format!("{error:?}"))),
+        None if response.not_found => dataset.verify_absent(key),
         None => dataset.verify(key, &response.value),
     })
 }
 
 /// Checks the coprocessor response to a point query.
-pub(super) fn query_answer(
+pub(super) fn check_query(
     dataset: &Dataset,
     key: &[u8],
     response: coprocessor::Response,
-) -> Answer {
+) -> Outcome {
     if let Some(error) = response.region_error {
-        return Answer::RegionError(error);
+        return Outcome::RegionError(error);
     }
     if response.locked.is_some() {
-        return Answer::Done(Err(OpError::Locked));
+        return Outcome::Done(Err(OpError::Locked));
     }
     if !response.other_error.is_empty() {
-        return Answer::Done(Err(OpError::Refused(response.other_error)));
+        return Outcome::Done(Err(OpError::Rejected(response.other_error)));
     }
-    Answer::Done(match dataset.stored().map(|stored| stored.answered(response.data)) {
-        Some(Ok(Some(value))) => dataset.verify_bare(key, &value),
-        Some(Ok(None)) => dataset.absent(key),
-        Some(Err(_)) | None => Err(OpError::Mismatch),
-    })
+    Outcome::Done(
+        match dataset.table_part().map(|table_part| table_part.decode_value(response.data)) {
+            Some(Ok(Some(value))) => dataset.verify_bare(key, &value),
+            Some(Ok(None)) => dataset.verify_absent(key),
+            Some(Err(_)) | None => Err(OpError::Mismatch),
+        },
+    )
 }
 
 #[cfg(test)]
@@ -93,26 +107,26 @@ mod tests {
     use crate::generator::keys::Values;
 
     #[test]
-    fn a_read_is_right_only_with_the_value_of_its_key() {
+    fn kv_get_succeeds_only_with_matching_value() {
         let dataset = Dataset::new(b"", 2, 64);
         let mut rng = fastrand::Rng::with_seed(1);
         let value = Values::new(64, &mut rng).build(&dataset.key(1), &mut rng);
-        let judge = |index, response| read_answer(&dataset, &dataset.key(index), response);
-        let done = |answer| match answer {
-            Answer::Done(result) => result,
-            Answer::RegionError(error) => panic!("{error:?}"),
+        let check = |index, response| check_kv_get(&dataset, &dataset.key(index), response);
+        let done = |outcome| match outcome {
+            Outcome::Done(result) => result,
+            Outcome::RegionError(error) => panic!("{error:?}"),
         };
         let found = kvrpcpb::GetResponse { value, ..Default::default() };
-        assert_eq!(done(judge(1, found.clone())), Ok(()));
-        assert_eq!(done(judge(0, found)), Err(OpError::Mismatch));
+        assert_eq!(done(check(1, found.clone())), Ok(()));
+        assert_eq!(done(check(0, found)), Err(OpError::Mismatch));
         let missing = kvrpcpb::GetResponse { not_found: true, ..Default::default() };
-        assert_eq!(done(judge(1, missing.clone())), Err(OpError::Missing));
-        assert_eq!(done(judge(2, missing)), Ok(()), "a key beyond the loaded range may be absent");
+        assert_eq!(done(check(1, missing.clone())), Err(OpError::Missing));
+        assert_eq!(done(check(2, missing)), Ok(()), "a key beyond the loaded range may be absent");
         let error =
             |error| kvrpcpb::GetResponse { error: Some(Box::new(error)), ..Default::default() };
         let locked = kvrpcpb::KeyError { locked: Some(Box::default()), ..Default::default() };
-        assert_eq!(done(judge(1, error(locked))), Err(OpError::Locked));
+        assert_eq!(done(check(1, error(locked))), Err(OpError::Locked));
         let aborted = kvrpcpb::KeyError { abort: "no".into(), ..Default::default() };
-        assert!(matches!(done(judge(1, error(aborted))), Err(OpError::Refused(_))));
+        assert!(matches!(done(check(1, error(aborted))), Err(OpError::Rejected(_))));
     }
 }

@@ -33,16 +33,16 @@ pub(super) async fn split(routes: &Routes, keys: &[Bytes]) -> Result<(), OpError
     for keys in keys.rchunks(KEYS_PER_REQUEST) {
         let mut rest = keys;
         let mut attempt = 0;
-        let mut turned_away = None;
+        let mut last_rejection = None;
         while let Some(last) = rest.last() {
-            let route = match turned_away.take() {
+            let route = match last_rejection.take() {
                 Some((route, error)) => recover(routes, last, route, error, attempt).await?,
                 None => routes.of_key(last).await?,
             };
-            let elsewhere = rest.partition_point(|key| !route.contains(key));
+            let first_in_region = rest.partition_point(|key| !route.contains(key));
             let request = SplitRegionRequest {
                 context: Some(route.context.clone()),
-                split_keys: rest[elsewhere..].to_vec(),
+                split_keys: rest[first_in_region..].to_vec(),
                 is_raw_kv: true,
                 ..Default::default()
             };
@@ -52,11 +52,11 @@ pub(super) async fn split(routes: &Routes, keys: &[Bytes]) -> Result<(), OpError
                     .await?;
             if let Some(error) = response.region_error {
                 attempt += 1;
-                turned_away = Some((Rc::clone(&route), *error));
+                last_rejection = Some((Rc::clone(&route), *error));
                 continue;
             }
             attempt = 0;
-            rest = &rest[..elsewhere];
+            rest = &rest[..first_in_region];
         }
     }
     Ok(())
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn regions_get_as_many_keys_each() {
+    fn split_keys_divide_dataset_evenly() {
         let dataset = Dataset::new(b"", 100, 16);
         assert_eq!(split_keys(&dataset, 1), [] as [Bytes; 0]);
         assert_eq!(split_keys(&dataset, 4), [25, 50, 75].map(|index| dataset.key(index)));

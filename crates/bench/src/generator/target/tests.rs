@@ -29,7 +29,7 @@ use types::{ApiMode, key};
 use super::tikv::{TikvOptions, TikvTarget};
 use super::*;
 use crate::generator::{
-    keys::Choice,
+    keys::KeyChooser,
     measure::{Measurement, measure},
     progress::Progress,
     window::Pace,
@@ -47,12 +47,12 @@ struct State {
     regions: Vec<(metapb::Region, u64)>,
     /// Stale leaders that the scheduler reports instead of the real ones, as store IDs by region
     /// ID.
-    believed_leaders: BTreeMap<u64, u64>,
+    stale_leaders: BTreeMap<u64, u64>,
     addresses: BTreeMap<u64, String>,
     down: Option<u64>,
     data: BTreeMap<Bytes, Bytes>,
     /// The number of requests rejected with a region error.
-    turned_away: u64,
+    region_errors: u64,
     /// The distinct API versions seen in requests.
     api_versions: Vec<i32>,
     /// Whether region boundaries and scheduler lookups use memcomparable-encoded keys.
@@ -108,10 +108,10 @@ impl Cluster {
 
     /// Makes store 1 the leader of all regions, while the scheduler keeps reporting the old
     /// leaders.
-    fn move_leaders_secretly(&self) {
+    fn move_leaders_without_scheduler(&self) {
         let mut state = self.state();
-        let believed = state.regions.iter().map(|(region, leader)| (region.id, *leader)).collect();
-        state.believed_leaders = believed;
+        let stale = state.regions.iter().map(|(region, leader)| (region.id, *leader)).collect();
+        state.stale_leaders = stale;
         state.regions.iter_mut().for_each(|(_, leader)| *leader = 1);
     }
 }
@@ -165,7 +165,7 @@ impl Pd for FakeScheduler {
         let state = self.0.state();
         let (region, leader) =
             state.regions.iter().find(|(region, _)| contains(region, &request.region_key)).unwrap();
-        let leader = state.believed_leaders.get(&region.id).unwrap_or(leader);
+        let leader = state.stale_leaders.get(&region.id).unwrap_or(leader);
         Ok(Response::new(pdpb::GetRegionResponse {
             region: Some(region.clone()),
             leader: peer_of(region, *leader),
@@ -213,7 +213,7 @@ impl FakeStore {
     }
 
     /// Returns a region error if this store cannot serve the request.
-    fn turn_away(
+    fn check_region(
         &self,
         context: Option<kvrpcpb::Context>,
         user_key: &[u8],
@@ -241,12 +241,12 @@ impl FakeStore {
             }
             Some((_, _)) => return None,
         }
-        state.turned_away += 1;
+        state.region_errors += 1;
         Some(Box::new(error))
     }
 
     fn get(&self, request: kvrpcpb::RawGetRequest) -> kvrpcpb::RawGetResponse {
-        let region_error = self.turn_away(request.context, &request.key);
+        let region_error = self.check_region(request.context, &request.key);
         let value = self.cluster.state().data.get(&request.key).cloned();
         kvrpcpb::RawGetResponse {
             region_error,
@@ -257,7 +257,7 @@ impl FakeStore {
     }
 
     fn put(&self, request: kvrpcpb::RawPutRequest) -> kvrpcpb::RawPutResponse {
-        let region_error = self.turn_away(request.context, &request.key);
+        let region_error = self.check_region(request.context, &request.key);
         if region_error.is_none() {
             self.cluster.state().data.insert(request.key, request.value);
         }
@@ -265,7 +265,7 @@ impl FakeStore {
     }
 
     fn scan(&self, request: kvrpcpb::RawScanRequest) -> kvrpcpb::RawScanResponse {
-        let region_error = self.turn_away(request.context, &request.start_key);
+        let region_error = self.check_region(request.context, &request.start_key);
         let state = self.cluster.state();
         let pairs = state.data.range(request.start_key..request.end_key);
         let pair = |(key, value): (&Bytes, &Bytes)| kvrpcpb::KvPair {
@@ -277,7 +277,7 @@ impl FakeStore {
         kvrpcpb::RawScanResponse { region_error, kvs }
     }
 
-    fn answer(&self, request: request::Request) -> response::Response {
+    fn respond(&self, request: request::Request) -> response::Response {
         use request::request::Cmd as RequestCmd;
         use response::response::Cmd;
         let cmd = match request.cmd.unwrap() {
@@ -323,7 +323,7 @@ impl Tikv for FakeStore {
         let region_error = request
             .pairs
             .iter()
-            .find_map(|pair| self.turn_away(request.context.clone(), &pair.key));
+            .find_map(|pair| self.check_region(request.context.clone(), &pair.key));
         if region_error.is_none() {
             let pairs = request.pairs.into_iter().map(|pair| (pair.key, pair.value));
             self.cluster.state().data.extend(pairs);
@@ -338,27 +338,27 @@ impl Tikv for FakeStore {
     ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
         self.alive()?;
         let store = self.clone();
-        let answers = request.into_inner().map(move |message| {
+        let responses = request.into_inner().map(move |message| {
             if let Err(down) = store.alive() {
                 return vec![Err(down)];
             }
             let Ok(message) = message.and_then(proto::Batch::decode) else { return Vec::new() };
-            let mut answers: Vec<(u64, response::Response)> = message
+            let mut responses: Vec<(u64, response::Response)> = message
                 .request_ids
                 .into_iter()
                 .zip(message.requests)
-                .map(|(id, request)| (id, store.answer(request)))
+                .map(|(id, request)| (id, store.respond(request)))
                 .collect();
-            answers.reverse();
-            let rest = answers.split_off(answers.len() / 2);
-            let message = |answers: Vec<_>| {
-                let (request_ids, responses) = answers.into_iter().unzip();
-                Ok(BatchCommandsResponse { request_ids, responses, ..Default::default() })
+            responses.reverse();
+            let rest = responses.split_off(responses.len() / 2);
+            let message = |responses: Vec<_>| {
+                let (request_ids, batch) = responses.into_iter().unzip();
+                Ok(BatchCommandsResponse { request_ids, responses: batch, ..Default::default() })
             };
-            vec![message(answers), message(rest)]
+            vec![message(responses), message(rest)]
         });
-        let answers = answers.flat_map(futures_util::stream::iter);
-        Ok(Response::new(Box::pin(answers)))
+        let responses = responses.flat_map(futures_util::stream::iter);
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 
@@ -395,7 +395,7 @@ fn run(
         target.load(1).await.unwrap();
         assert_eq!(cluster.state().data.len() as u64, KEYS);
 
-        let choice = Choice::uniform(KEYS);
+        let choice = KeyChooser::uniform(KEYS);
         let generator = Generator::new(workload, dataset.clone(), choice, 50, 5, 1);
         let plan = Plan {
             pace: Pace::Closed { in_flight: 16 },
@@ -424,43 +424,50 @@ fn assert_all_served(cluster: &Cluster, dataset: &Dataset, measurement: &Measure
 }
 
 #[test]
-fn requests_find_their_regions() {
+fn requests_are_routed_to_their_regions() {
     for batch in [None, Some(8)] {
         for workload in [Workload::RawMixed, Workload::RawScan, Workload::YcsbF] {
             let (cluster, dataset, measurement) = run(workload, ApiMode::V1, batch, |_, _| {});
             assert_all_served(&cluster, &dataset, &measurement);
-            assert_eq!(cluster.state().turned_away, 0, "prefetched routes should avoid region errors");
+            assert_eq!(
+                cluster.state().region_errors,
+                0,
+                "prefetched routes should avoid region errors"
+            );
         }
     }
 }
 
 #[test]
-fn a_split_costs_no_request() {
+fn region_split_fails_no_requests() {
     for batch in [None, Some(8)] {
         let (cluster, dataset, measurement) =
             run(Workload::RawMixed, ApiMode::V1, batch, |cluster, dataset| {
                 cluster.split_first(&dataset.key(KEYS / 4));
             });
         assert_all_served(&cluster, &dataset, &measurement);
-        assert!(cluster.state().turned_away > 0, "the stale route should have been rejected");
+        assert!(cluster.state().region_errors > 0, "the stale route should have been rejected");
     }
 }
 
 #[test]
-fn the_stores_word_on_the_leader_counts_more_than_the_schedulers() {
+fn not_leader_hint_overrides_stale_scheduler() {
     for batch in [None, Some(8)] {
         let (cluster, dataset, measurement) =
             run(Workload::RawMixed, ApiMode::V1, batch, |cluster, _| {
-                cluster.move_leaders_secretly();
+                cluster.move_leaders_without_scheduler();
             });
         assert_all_served(&cluster, &dataset, &measurement);
-        let turned_away = cluster.state().turned_away;
-        assert!((1..=64).contains(&turned_away), "expected region errors only until the leader hint is applied, got {turned_away}");
+        let region_errors = cluster.state().region_errors;
+        assert!(
+            (1..=64).contains(&region_errors),
+            "expected region errors only until the leader hint is applied, got {region_errors}"
+        );
     }
 }
 
 #[test]
-fn a_store_that_dies_costs_what_was_in_flight_on_it() {
+fn store_failure_only_fails_in_flight_requests() {
     for batch in [None, Some(8)] {
         let (_, _, measurement) = run(Workload::RawMixed, ApiMode::V1, batch, |cluster, _| {
             cluster.kill_store_2();
@@ -487,7 +494,7 @@ fn api_v2_encodes_keys_for_the_scheduler_only() {
 }
 
 #[test]
-fn keys_that_are_there_are_not_written_again() {
+fn load_skips_existing_dataset() {
     let runtime =
         Builder::new_current_thread().enable_all().build_local(LocalOptions::default()).unwrap();
     runtime.block_on(async {
@@ -499,7 +506,11 @@ fn keys_that_are_there_are_not_written_again() {
         open().await.load(1).await.unwrap();
         let first = cluster.state().data.clone();
         open().await.load(2).await.unwrap();
-        assert_eq!(cluster.state().data, first, "loading with a different seed should not rewrite the values");
+        assert_eq!(
+            cluster.state().data,
+            first,
+            "loading with a different seed should not rewrite the values"
+        );
         cluster.state().data.remove(&dataset.key(KEYS - 1));
         open().await.load(3).await.unwrap();
         assert_ne!(cluster.state().data, first);

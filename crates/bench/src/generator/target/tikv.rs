@@ -14,10 +14,10 @@ use types::{ApiMode, StoreId};
 
 use super::{
     Connection, LocalFuture, Servers, Target,
-    request::{no_request, request_of},
-    response::{Answer, get_answer, put_answer, scan_answer, written},
+    request::{request_of, unsupported_op},
+    response::{Outcome, check_raw_get, check_raw_put, check_raw_scan, check_write},
     routes::{Route, Routes, Store, recover},
-    snapshot::{SnapshotReads, query_answer, read_answer, read_locked},
+    snapshot::{SnapshotReads, check_kv_get, check_query, read_locked},
     split::{split, split_keys},
     tikv_batch::BatchStream,
     wire::{self, Request, UnaryClient},
@@ -29,7 +29,7 @@ use crate::{
         keys::Dataset,
         load, loops,
         window::{Plan, Shared},
-        workload::{Ask, Op},
+        workload::{Op, ReadMethod},
     },
 };
 
@@ -98,10 +98,10 @@ impl TikvTarget {
         options: TikvOptions,
         dataset: Rc<Dataset>,
         snapshot: Snapshot,
-        ask: Ask,
+        read_method: ReadMethod,
     ) -> Result<TikvTarget, Error> {
         let layout = KeyLayout::txn(options.api);
-        let reads = SnapshotReads::new(snapshot, layout, ask);
+        let reads = SnapshotReads::new(snapshot, layout, read_method);
         TikvTarget::open_with(options, layout, dataset, Some(reads)).await
     }
 
@@ -111,8 +111,10 @@ impl TikvTarget {
         dataset: Rc<Dataset>,
         reads: Option<SnapshotReads>,
     ) -> Result<TikvTarget, Error> {
-        let known = client::Options { api_mode: Some(options.api), ..client::Options::default() };
-        let client = Client::with_security(&options.endpoints, known, options.security).await?;
+        let client_options =
+            client::Options { api_mode: Some(options.api), ..client::Options::default() };
+        let client =
+            Client::with_security(&options.endpoints, client_options, options.security).await?;
         // Measure all stores, because followers also do work for every write.
         let stores = client.stores().await?;
         let stores = stores.into_iter().map(|store| (store.address, store.status_address));
@@ -247,29 +249,30 @@ impl TikvConnection {
     }
 
     /// Sends the operation's request once. For a read-modify-write, sends only the read.
-    async fn send(&mut self, route: &Route, op: &Op) -> Result<Answer, OpError> {
+    async fn send(&mut self, route: &Route, op: &Op) -> Result<Outcome, OpError> {
         let dataset = self.dataset.clone();
         let request = request_of(op, route, &dataset, self.reads.as_ref())?;
         let message = wire::frame(&route.context_field, request);
         let client = self.client(&route.store);
         Ok(match request {
-            Request::RawGet { key } => get_answer(
+            Request::RawGet { key } => check_raw_get(
                 &dataset,
                 key,
                 wire::unary(client, "/tikvpb.Tikv/RawGet", message).await?,
             ),
             Request::RawPut { .. } => {
-                put_answer(wire::unary(client, "/tikvpb.Tikv/RawPut", message).await?)
+                check_raw_put(wire::unary(client, "/tikvpb.Tikv/RawPut", message).await?)
             }
-            Request::RawScan { .. } => {
-                scan_answer(&dataset, wire::unary(client, "/tikvpb.Tikv/RawScan", message).await?)
-            }
-            Request::Get { key, .. } => read_answer(
+            Request::RawScan { .. } => check_raw_scan(
+                &dataset,
+                wire::unary(client, "/tikvpb.Tikv/RawScan", message).await?,
+            ),
+            Request::Get { key, .. } => check_kv_get(
                 &dataset,
                 key,
                 wire::unary(client, "/tikvpb.Tikv/KvGet", message).await?,
             ),
-            Request::Query { key, .. } => query_answer(
+            Request::Query { key, .. } => check_query(
                 &dataset,
                 key,
                 wire::unary(client, "/tikvpb.Tikv/Coprocessor", message).await?,
@@ -280,24 +283,24 @@ impl TikvConnection {
 
 impl Connection for TikvConnection {
     async fn call(&mut self, mut op: Op) -> Result<(), OpError> {
-        let key = op.key().cloned().ok_or_else(no_request)?;
+        let key = op.key().cloned().ok_or_else(unsupported_op)?;
         let mut route = self.routes.of_key(&key).await?;
         let mut attempt = 0;
         loop {
-            let answer = self.send(&route, &op).await;
-            if matches!(answer, Err(OpError::Rpc(_))) {
+            let outcome = self.send(&route, &op).await;
+            if matches!(outcome, Err(OpError::Rpc(_))) {
                 self.routes.forget(route.store.id);
             }
-            match answer? {
-                Answer::Done(Ok(())) => match op.after_read() {
+            match outcome? {
+                Outcome::Done(Ok(())) => match op.after_read() {
                     Some(write) => op = write,
                     None => return Ok(()),
                 },
-                Answer::Done(Err(OpError::Locked)) => {
+                Outcome::Done(Err(OpError::Locked)) => {
                     return read_locked(self.reads.as_ref(), &self.dataset, &key).await;
                 }
-                Answer::Done(result) => return result,
-                Answer::RegionError(error) => {
+                Outcome::Done(result) => return result,
+                Outcome::RegionError(error) => {
                     attempt += 1;
                     route = recover(&self.routes, &key, route, *error, attempt).await?;
                 }
@@ -330,9 +333,9 @@ impl Connection for TikvConnection {
             let client = self.client(&route.store);
             let response: kvrpcpb::RawBatchPutResponse =
                 wire::unary(client, "/tikvpb.Tikv/RawBatchPut", proto::frame(&request)).await?;
-            match written(response.region_error, response.error) {
-                Answer::Done(result) => result?,
-                Answer::RegionError(error) => {
+            match check_write(response.region_error, response.error) {
+                Outcome::Done(result) => result?,
+                Outcome::RegionError(error) => {
                     attempt += 1;
                     next = Some(recover(&self.routes, first, route, *error, attempt).await?);
                     continue;
@@ -357,33 +360,33 @@ mod tests {
         (dataset, value)
     }
 
-    fn done(answer: Answer) -> Result<(), OpError> {
-        match answer {
-            Answer::Done(result) => result,
+    fn done(outcome: Outcome) -> Result<(), OpError> {
+        match outcome {
+            Outcome::Done(result) => result,
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn a_get_is_right_only_with_the_value_of_its_key() {
+    fn raw_get_succeeds_only_with_matching_value() {
         let (dataset, value) = dataset();
         let found = kvrpcpb::RawGetResponse { value, ..Default::default() };
-        assert_eq!(done(get_answer(&dataset, &dataset.key(1), found.clone())), Ok(()));
-        assert_eq!(done(get_answer(&dataset, &dataset.key(0), found)), Err(OpError::Mismatch));
+        assert_eq!(done(check_raw_get(&dataset, &dataset.key(1), found.clone())), Ok(()));
+        assert_eq!(done(check_raw_get(&dataset, &dataset.key(0), found)), Err(OpError::Mismatch));
         let missing = kvrpcpb::RawGetResponse { not_found: true, ..Default::default() };
-        assert_eq!(done(get_answer(&dataset, &dataset.key(1), missing)), Err(OpError::Missing));
-        let refused = kvrpcpb::RawGetResponse { error: "no".into(), ..Default::default() };
+        assert_eq!(done(check_raw_get(&dataset, &dataset.key(1), missing)), Err(OpError::Missing));
+        let rejected = kvrpcpb::RawGetResponse { error: "no".into(), ..Default::default() };
         assert_eq!(
-            done(get_answer(&dataset, &dataset.key(1), refused)),
-            Err(OpError::Refused("no".into()))
+            done(check_raw_get(&dataset, &dataset.key(1), rejected)),
+            Err(OpError::Rejected("no".into()))
         );
         // An empty response fails verification, because an empty value has no checksum.
         let empty = kvrpcpb::RawGetResponse::default();
-        assert_eq!(done(get_answer(&dataset, &dataset.key(1), empty)), Err(OpError::Mismatch));
+        assert_eq!(done(check_raw_get(&dataset, &dataset.key(1), empty)), Err(OpError::Mismatch));
     }
 
     #[test]
-    fn a_scan_checks_every_pair_and_wants_one() {
+    fn scan_verifies_all_pairs_and_rejects_empty_result() {
         let (dataset, value) = dataset();
         let pair = |index| kvrpcpb::KvPair {
             key: dataset.key(index),
@@ -391,19 +394,19 @@ mod tests {
             ..Default::default()
         };
         let scan =
-            |kvs| scan_answer(&dataset, kvrpcpb::RawScanResponse { region_error: None, kvs });
+            |kvs| check_raw_scan(&dataset, kvrpcpb::RawScanResponse { region_error: None, kvs });
         assert_eq!(done(scan(vec![pair(1), pair(1)])), Ok(()));
         assert_eq!(done(scan(vec![pair(1), pair(0)])), Err(OpError::Mismatch));
         assert_eq!(done(scan(vec![])), Err(OpError::Missing));
     }
 
     #[test]
-    fn a_put_counts_only_when_the_answer_says_so() {
-        assert_eq!(done(put_answer(kvrpcpb::RawPutResponse::default())), Ok(()));
-        let refused = kvrpcpb::RawPutResponse { error: "full".into(), ..Default::default() };
-        assert_eq!(done(put_answer(refused)), Err(OpError::Refused("full".into())));
+    fn put_succeeds_only_without_errors() {
+        assert_eq!(done(check_raw_put(kvrpcpb::RawPutResponse::default())), Ok(()));
+        let rejected = kvrpcpb::RawPutResponse { error: "full".into(), ..Default::default() };
+        assert_eq!(done(check_raw_put(rejected)), Err(OpError::Rejected("full".into())));
         let moved =
             kvrpcpb::RawPutResponse { region_error: Some(Box::default()), ..Default::default() };
-        assert!(matches!(put_answer(moved), Answer::RegionError(_)));
+        assert!(matches!(check_raw_put(moved), Outcome::RegionError(_)));
     }
 }

@@ -35,9 +35,9 @@ use types::StoreId;
 use super::{
     BatchConnection, Completion,
     request::request_of,
-    response::{Answer, get_answer, put_answer, scan_answer},
+    response::{Outcome, check_raw_get, check_raw_put, check_raw_scan},
     routes::{Route, Routes, Store, recover},
-    snapshot::{SnapshotReads, query_answer, read_answer, read_locked},
+    snapshot::{SnapshotReads, check_kv_get, check_query, read_locked},
     wire::{self, BatchMessage, WireCodec},
 };
 use crate::{
@@ -108,7 +108,8 @@ impl Slots {
     fn insert(&mut self, request: InFlight) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot { uses: 0, request: None });
-            u32::try_from(self.slots.len() - 1).expect("fewer than 2^32 requests should be in flight")
+            u32::try_from(self.slots.len() - 1)
+                .expect("fewer than 2^32 requests should be in flight")
         });
         let slot = &mut self.slots[index as usize];
         slot.uses = slot.uses.wrapping_add(1);
@@ -132,10 +133,10 @@ impl Slots {
     }
 
     /// Removes and returns all requests that match `predicate`.
-    fn remove_all(&mut self, which: impl Fn(&InFlight) -> bool) -> Vec<InFlight> {
+    fn remove_all(&mut self, predicate: impl Fn(&InFlight) -> bool) -> Vec<InFlight> {
         let mut removed = Vec::new();
         for (index, slot) in self.slots.iter_mut().enumerate() {
-            if let Some(request) = slot.request.take_if(|request| which(request)) {
+            if let Some(request) = slot.request.take_if(|request| predicate(request)) {
                 self.free.push(index as u32);
                 removed.push(request);
             }
@@ -179,7 +180,12 @@ impl BatchStream {
                 | mpsc::error::TrySendError::Closed(message) => message,
             };
             for id in message.ids() {
-                self.0.end(*id, Err(OpError::Rpc("stream to the store is broken or its send queue is full".to_owned())));
+                self.0.end(
+                    *id,
+                    Err(OpError::Rpc(
+                        "stream to the store is broken or its send queue is full".to_owned(),
+                    )),
+                );
             }
             self.0.changed.notify_one();
             self.0.routes.forget(store.id);
@@ -188,7 +194,7 @@ impl BatchStream {
 
     /// Spawns a task that looks up a request's route and sends the request in a message by itself.
     /// `rejection` is the previous route and its region error, if any.
-    fn reroute(&self, id: u64, turned_away: Option<(Rc<Route>, errorpb::Error)>) {
+    fn reroute(&self, id: u64, rejection: Option<(Rc<Route>, errorpb::Error)>) {
         let stream = self.clone();
         spawn_local(async move {
             let inner = &stream.0;
@@ -198,7 +204,7 @@ impl BatchStream {
                 (request.op.key().cloned().unwrap_or_default(), request.attempt)
             };
             let (key, attempt) = found;
-            let route = match turned_away {
+            let route = match rejection {
                 Some((route, error)) => recover(&inner.routes, &key, route, error, attempt).await,
                 None => inner.routes.find_other(&key, None).await,
             };
@@ -305,31 +311,31 @@ impl Inner {
     }
 
     /// Processes one message of responses.
-    fn answered(self: &Rc<Inner>, message: BatchCommandsResponse) {
+    fn handle_responses(self: &Rc<Inner>, message: BatchCommandsResponse) {
         let mut writes = Vec::new();
-        for (id, answer) in message.request_ids.into_iter().zip(message.responses) {
+        for (id, response) in message.request_ids.into_iter().zip(message.responses) {
             let mut slots = self.slots.borrow_mut();
             let Some(request) = slots.get(id) else { continue };
-            match self.judge(&request.op, answer) {
-                Answer::Done(Ok(())) if let Some(write) = request.op.after_read() => {
+            match self.check_response(&request.op, response) {
+                Outcome::Done(Ok(())) if let Some(write) = request.op.after_read() => {
                     // Send the write under a new request ID, so that a duplicate response to the
                     // read is ignored.
                     let write =
                         |request| InFlight { op: write, route: None, attempt: 0, ..request };
                     writes.extend(slots.remove(id).map(write));
                 }
-                Answer::Done(Err(OpError::Locked)) => {
+                Outcome::Done(Err(OpError::Locked)) => {
                     let key = request.op.key().cloned().unwrap_or_default();
                     // The request is no longer on a stream, so a stream failure must not fail it.
                     request.route = None;
                     drop(slots);
                     BatchStream(self.clone()).read_locked(id, key);
                 }
-                Answer::Done(result) => {
+                Outcome::Done(result) => {
                     drop(slots);
                     self.end(id, result);
                 }
-                Answer::RegionError(error) => {
+                Outcome::RegionError(error) => {
                     request.attempt += 1;
                     // A request without a route is already being retried, so this response is a
                     // duplicate.
@@ -344,19 +350,25 @@ impl Inner {
         self.changed.notify_one();
     }
 
-    fn judge(&self, op: &Op, answer: response::Response) -> Answer {
+    fn check_response(&self, op: &Op, response: response::Response) -> Outcome {
         use response::response::Cmd;
-        match (answer.cmd, op) {
-            (Some(Cmd::RawGet(answer)), Op::Get { key } | Op::Modify { key, .. }) => {
-                get_answer(&self.dataset, key, answer)
+        match (response.cmd, op) {
+            (Some(Cmd::RawGet(response)), Op::Get { key } | Op::Modify { key, .. }) => {
+                check_raw_get(&self.dataset, key, response)
             }
-            (Some(Cmd::Get(answer)), Op::Get { key }) => read_answer(&self.dataset, key, answer),
-            (Some(Cmd::Coprocessor(answer)), Op::Get { key }) => {
-                query_answer(&self.dataset, key, answer)
+            (Some(Cmd::Get(response)), Op::Get { key }) => {
+                check_kv_get(&self.dataset, key, response)
             }
-            (Some(Cmd::RawPut(answer)), Op::Put { .. }) => put_answer(answer),
-            (Some(Cmd::RawScan(answer)), Op::Scan { .. }) => scan_answer(&self.dataset, answer),
-            _ => Answer::Done(Err(OpError::Refused("response type does not match the request".to_owned()))),
+            (Some(Cmd::Coprocessor(response)), Op::Get { key }) => {
+                check_query(&self.dataset, key, response)
+            }
+            (Some(Cmd::RawPut(response)), Op::Put { .. }) => check_raw_put(response),
+            (Some(Cmd::RawScan(response)), Op::Scan { .. }) => {
+                check_raw_scan(&self.dataset, response)
+            }
+            _ => Outcome::Done(Err(OpError::Rejected(
+                "response type does not match the request".to_owned(),
+            ))),
         }
     }
 
@@ -408,10 +420,10 @@ async fn read(
     let path = PathAndQuery::from_static("/tikvpb.Tikv/BatchCommands");
     let messages = Request::new(ReceiverStream::new(receiver));
     let codec: WireCodec<BatchMessage, BatchCommandsResponse> = WireCodec::default();
-    let mut answers = client.streaming(messages, path, codec).await?.into_inner();
-    while let Some(message) = answers.message().await? {
+    let mut responses = client.streaming(messages, path, codec).await?.into_inner();
+    while let Some(message) = responses.message().await? {
         let Some(inner) = connection.upgrade() else { return Ok(()) };
-        inner.answered(message);
+        inner.handle_responses(message);
     }
     Ok(())
 }
@@ -428,7 +440,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "local")]
-    async fn late_and_doubled_answers_are_recognised() {
+    async fn late_and_duplicate_responses_are_ignored() {
         let routes = Routes::fixed("127.0.0.1:1".to_owned(), 1).unwrap();
         let mut slots = Slots::default();
         let first = slots.insert(request(&routes));
@@ -438,7 +450,10 @@ mod tests {
         assert!(slots.remove(first).is_none(), "a duplicate response should be ignored");
         let third = slots.insert(request(&routes));
         assert_eq!(slots.slots.len(), 2, "the freed slot should be reused");
-        assert!(slots.remove(first).is_none(), "a response to the slot's previous request should be ignored");
+        assert!(
+            slots.remove(first).is_none(),
+            "a response to the slot's previous request should be ignored"
+        );
         assert!(slots.remove(third).is_some());
         assert!(slots.remove(u64::MAX).is_none(), "an unknown request ID should be ignored");
         assert_eq!(slots.remove_all(|_| true).len(), 1);

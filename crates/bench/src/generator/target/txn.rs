@@ -14,13 +14,13 @@ use std::{cell::Cell, collections::BTreeMap, rc::Rc};
 use bytes::Bytes;
 use client::{
     KeyLayout, Kind, Pair, Snapshot, Transaction, TxnClient,
-    backoff::{Backoff, Obstacle},
+    backoff::{Backoff, BackoffReason},
     txn::Locking,
 };
 use tokio::task::JoinHandle;
 use types::{KeyRange, TimeStamp, key};
 
-use super::{Connection, LocalFuture, Servers, Target, reach::Reached};
+use super::{Connection, LocalFuture, Servers, Target, cluster::ClusterHandle};
 use crate::{
     error::{Error, OpError},
     generator::{
@@ -49,7 +49,7 @@ pub(crate) struct TxnTarget {
 impl TxnTarget {
     /// Opens a transactional target for `workload` on `cluster`.
     pub(crate) async fn open(
-        cluster: &Reached,
+        cluster: &ClusterHandle,
         workload: Workload,
         load: &LoadArgs,
     ) -> Result<TxnTarget, Error> {
@@ -122,18 +122,18 @@ impl TxnTarget {
         })
     }
 
-    async fn open_bank(&self) -> Result<(), Error> {
+    async fn load_bank(&self) -> Result<(), Error> {
         let connection = self.connection();
-        let opened = connection.bank.opened();
+        let marker_key = connection.bank.loaded_marker_key();
         let snapshot = self.snapshot().await?;
-        if snapshot.get(opened.clone()).await?.is_some() {
+        if snapshot.get(marker_key.clone()).await?.is_some() {
             return Ok(());
         }
         let (bank, layout) = (connection.bank, connection.layout);
         let rows = bank.rows().map(|(key, row)| (layout.request_key(key), row));
         load::write(&self.connections, rows, bank.row_count(), bank.row_bytes).await?;
         let mut txn = connection.txns.begin().await?;
-        txn.put(opened, "yes").await?;
+        txn.put(marker_key, "yes").await?;
         txn.commit().await?;
         Ok(())
     }
@@ -188,7 +188,7 @@ impl Target for TxnTarget {
     fn load(&self, seed: u64) -> LocalFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             if self.audits {
-                self.open_bank().await?;
+                self.load_bank().await?;
             } else {
                 load::ensure(&self.connections, &self.dataset, seed).await?;
             }
@@ -205,7 +205,7 @@ impl Target for TxnTarget {
         Some(self.connection().counts.conflicts.get())
     }
 
-    fn conclude<'a>(
+    fn finish_run<'a>(
         &'a self,
         last: &'a Recording,
     ) -> LocalFuture<'a, Result<Option<Audit>, Error>> {
@@ -317,7 +317,7 @@ impl TxnConnection {
     fn verify(&self, key: &Bytes, value: Option<&Bytes>) -> Result<(), OpError> {
         match value {
             Some(value) => self.dataset.verify(key, value),
-            None => self.dataset.absent(key),
+            None => self.dataset.verify_absent(key),
         }
     }
 
@@ -416,7 +416,7 @@ impl Connection for TxnConnection {
                 Err(Failure::Client(error)) if error.kind() == Kind::Conflict => {
                     let seed = Counts::next(&self.counts.conflicts);
                     let backoff = backoff.get_or_insert_with(|| Backoff::new(seed));
-                    let wait = backoff.next(Obstacle::Conflict);
+                    let wait = backoff.next(BackoffReason::Conflict);
                     if !wait.is_zero() {
                         tokio::time::sleep(wait).await;
                     }

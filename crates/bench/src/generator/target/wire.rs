@@ -165,7 +165,7 @@ fn fields_len(request: Request<'_>) -> usize {
         Request::Query { plan, key, version } => {
             let range = point_range_len(key);
             let range = varint_len(tag(QUERY_RANGE, LENGTH)) + varint_len(range as u64) + range;
-            number_len(QUERY_TYPE, sql::PLAN as u64)
+            number_len(QUERY_TYPE, sql::REQ_TYPE_DAG as u64)
                 + bytes_len(QUERY_PLAN, plan)
                 + range
                 + number_len(QUERY_VERSION, version)
@@ -194,7 +194,7 @@ fn put_fields(request: Request<'_>, out: &mut impl BufMut) {
         }
         Request::Query { plan, key, version } => {
             put_varint(tag(QUERY_TYPE, VARINT), out);
-            put_varint(sql::PLAN as u64, out);
+            put_varint(sql::REQ_TYPE_DAG as u64, out);
             put_bytes(QUERY_PLAN, plan, out);
             put_varint(tag(QUERY_RANGE, LENGTH), out);
             put_varint(point_range_len(key) as u64, out);
@@ -257,8 +257,8 @@ pub(super) async fn unary<D: Wire>(
     path: &'static str,
     frame: Bytes,
 ) -> Result<D, OpError> {
-    let answer = client.call(path, frame).await?;
-    Ok(D::parse(answer)?)
+    let response = client.call(path, frame).await?;
+    Ok(D::parse(response)?)
 }
 
 /// Waits until the connection is ready to open a stream.
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_those_of_the_generated_encoder() {
+    fn encoding_matches_generated_encoder() {
         let key = Bytes::from_static(b"key of forty bytes, or nearly so, indeed");
         let value = Bytes::from(vec![7; 256]);
         let end = Bytes::from_static(b"z");
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_of_varints() {
+    fn varint_len_matches_encoded_length() {
         for bits in 0..64 {
             for value in [1_u64 << bits, (1_u64 << bits) - 1] {
                 let mut out = Vec::new();

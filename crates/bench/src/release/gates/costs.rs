@@ -11,8 +11,8 @@ use types::KeyRange;
 
 use super::{
     args::GatesArgs,
-    gate::{Bar, Gate},
-    stages::{Measured, STORES, or_nan, rate, summary},
+    gate::{Gate, Threshold},
+    stages::{Measured, STORES, or_nan, summary, throughput_gate},
 };
 use crate::{
     error::Error,
@@ -57,7 +57,7 @@ pub(super) async fn tls(args: &GatesArgs) -> Measured {
         let rounds = compare::run(&*encrypted, &*plain, generate, plan, args.rounds).await?;
         let comparison = summary(&load, rounds);
         let what = format!("TLS, {what}: throughput relative to plaintext");
-        let gate = rate("", &what, Bar::AtLeast(0.85), &comparison);
+        let gate = throughput_gate("", &what, Threshold::AtLeast(0.85), &comparison);
         let note = format!("{}; CPU ratio {:.2}", gate.note, or_nan(comparison.cpu_ratio_median));
         gates.push(gate.with_note(note));
     }
@@ -68,8 +68,8 @@ pub(super) async fn tls(args: &GatesArgs) -> Measured {
 /// data is written to disk only once.
 pub(super) async fn backup(args: &GatesArgs) -> Measured {
     const ONE: [&str; 1] = ["replication.max-replicas=1"];
-    let place = InMemory::create()?;
-    let dir = place.0.display().to_string();
+    let backup_dir = InMemory::create()?;
+    let dir = backup_dir.0.display().to_string();
     let cluster = unless_signalled(args.cluster(1, &ONE)).await?;
     let load = args.load(&format!("--value-size 4096 --keys {}", 524_288 / args.scale_down));
     let load = LoadArgs { seconds: 3 * args.seconds, ..load };
@@ -82,11 +82,12 @@ pub(super) async fn backup(args: &GatesArgs) -> Measured {
         tokio::time::sleep(load.warmup).await;
         timed(&cluster, &["backup", &dir]).await
     };
-    let (beside, took) = while_disturbed(&target, Workload::RawPut, &load, backing_up).await?;
+    let (during_backup, took) =
+        while_disturbed(&target, Workload::RawPut, &load, backing_up).await?;
     let note = format!(
         "{:.1} ms vs {:.1} ms baseline; {:.0} MB/s",
-        beside.disturbed.p99_us as f64 / 1e3,
-        beside.quiet.p99_us as f64 / 1e3,
+        during_backup.disturbed.p99_us as f64 / 1e3,
+        during_backup.quiet.p99_us as f64 / 1e3,
         mb_per_s(took)
     );
     // A raw backup taken during writes is not a consistent snapshot. Take another now that writes
@@ -99,13 +100,15 @@ pub(super) async fn backup(args: &GatesArgs) -> Measured {
     let cluster = unless_signalled(args.cluster(1, &ONE)).await?;
     let restored = mb_per_s(timed(&cluster, &["restore", &dir]).await?);
     if checksum(&cluster).await? != before {
-        return Err(Error::Audit("the restored cluster's checksum differs from the original".to_owned()));
+        return Err(Error::Audit(
+            "the restored cluster's checksum differs from the original".to_owned(),
+        ));
     }
     let what = "puts during a backup: p99 relative to baseline";
-    let back = "restore: throughput relative to disk bandwidth";
+    let restore_label = "restore: throughput relative to disk bandwidth";
     Ok(vec![
-        Gate::new("", what, Bar::AtMost(2.0), beside.p99_ratio).with_note(note),
-        Gate::new("", back, Bar::AtLeast(0.5), restored / disk)
+        Gate::new("", what, Threshold::AtMost(2.0), during_backup.p99_ratio).with_note(note),
+        Gate::new("", restore_label, Threshold::AtLeast(0.5), restored / disk)
             .with_note(format!("restore {restored:.0} MB/s, disk {disk:.0} MB/s")),
     ])
 }

@@ -22,14 +22,14 @@ const READERS: u64 = 16;
 const STAGGER: Duration = Duration::from_millis(30);
 
 /// The delay before a reader retries a failed read.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// How long to wait for a successful read.
-const PATIENCE: Duration = Duration::from_secs(120);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The times until reads succeeded, measured from the restart of the stores.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Answered {
+pub(super) struct RecoveryTimes {
     /// The time until the first reader succeeded.
     pub(super) first: Duration,
     /// The time until the last reader succeeded. It may read from another region than the first.
@@ -37,7 +37,10 @@ pub(super) struct Answered {
 }
 
 /// Kills all stores at once, restarts them, and reads keys of `load` until every reader succeeds.
-pub(super) async fn after_kill(cluster: &mut Cluster, load: &LoadArgs) -> Result<Answered, Error> {
+pub(super) async fn after_kill(
+    cluster: &mut Cluster,
+    load: &LoadArgs,
+) -> Result<RecoveryTimes, Error> {
     // Fetch the routes before the kill, so that only store recovery is measured.
     let target = open_cluster(load, &cluster.endpoints()).await?;
     let dataset = target.dataset();
@@ -51,19 +54,19 @@ pub(super) async fn after_kill(cluster: &mut Cluster, load: &LoadArgs) -> Result
         let after = STAGGER * reader as u32;
         readers.spawn_local(read(connection, Op::Get { key }, began, after));
     }
-    let mut answered = Vec::new();
+    let mut times = Vec::new();
     while let Some(read) = readers.join_next().await {
         let read = read.map_err(|error| Error::Load(error.to_string()))?;
-        answered.push(read.ok_or_else(|| Error::NotReady {
+        times.push(read.ok_or_else(|| Error::NotReady {
             program: "the cluster",
-            seconds: PATIENCE.as_secs(),
+            seconds: RECOVERY_TIMEOUT.as_secs(),
             reason: "a read still failed after the stores were killed and restarted".to_owned(),
         })?);
     }
     cluster.until_ready().await?;
-    let first = answered.iter().min().copied().unwrap_or_default();
-    let last = answered.iter().max().copied().unwrap_or_default();
-    Ok(Answered { first, last })
+    let first = times.iter().min().copied().unwrap_or_default();
+    let last = times.iter().max().copied().unwrap_or_default();
+    Ok(RecoveryTimes { first, last })
 }
 
 /// Waits for `after`, then retries a read until it succeeds. Returns the time since `began`, or
@@ -75,11 +78,11 @@ async fn read(
     after: Duration,
 ) -> Option<Duration> {
     tokio::time::sleep(after).await;
-    while clock::now() - began < PATIENCE {
+    while clock::now() - began < RECOVERY_TIMEOUT {
         if connection.call(op.clone()).await.is_ok() {
             return Some(clock::now() - began);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     None
 }

@@ -6,29 +6,29 @@ use serde::Serialize;
 
 /// The target that a measured value must meet.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Bar {
+pub(crate) enum Threshold {
     AtLeast(f64),
     AtMost(f64),
     /// The value has no target and is only reported.
     None,
 }
 
-impl Bar {
-    pub(super) fn holds(self, measured: f64) -> Option<bool> {
+impl Threshold {
+    pub(super) fn is_met(self, measured: f64) -> Option<bool> {
         match self {
-            Bar::AtLeast(bar) => Some(bar <= measured),
-            Bar::AtMost(bar) => Some(measured <= bar),
-            Bar::None => None,
+            Threshold::AtLeast(bar) => Some(bar <= measured),
+            Threshold::AtMost(bar) => Some(measured <= bar),
+            Threshold::None => None,
         }
     }
 }
 
-impl fmt::Display for Bar {
+impl fmt::Display for Threshold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Bar::AtLeast(bar) => write!(f, ">= {bar}"),
-            Bar::AtMost(bar) => write!(f, "<= {bar}"),
-            Bar::None => f.write_str("-"),
+            Threshold::AtLeast(bar) => write!(f, ">= {bar}"),
+            Threshold::AtMost(bar) => write!(f, "<= {bar}"),
+            Threshold::None => f.write_str("-"),
         }
     }
 }
@@ -52,10 +52,10 @@ impl Gate {
     pub(super) fn new(
         gate: &'static str,
         what: impl Into<String>,
-        bar: Bar,
+        bar: Threshold,
         measured: f64,
     ) -> Gate {
-        let (holds, what, note) = (bar.holds(measured), what.into(), String::new());
+        let (holds, what, note) = (bar.is_met(measured), what.into(), String::new());
         Gate { gate, what, bar: bar.to_string(), measured, holds, note }
     }
 

@@ -60,7 +60,11 @@ impl fmt::Display for Gates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "engine {}", self.engine)?;
         if self.scale_down != 1 {
-            write!(f, ", scaled down to 1/{} of the regions and data, so the targets do not apply", self.scale_down)?;
+            write!(
+                f,
+                ", scaled down to 1/{} of the regions and data, so the targets do not apply",
+                self.scale_down
+            )?;
         }
         for Gate { gate, what, bar, measured, holds, note } in &self.gates {
             let verdict = match holds {
@@ -76,24 +80,28 @@ impl fmt::Display for Gates {
 
 #[cfg(test)]
 mod tests {
-    use super::{gate::Bar, *};
+    use super::{gate::Threshold, *};
 
     #[test]
-    fn a_gate_holds_up_to_its_bar() {
+    fn threshold_is_inclusive_and_nan_misses() {
         let holds = |bar, measured| Gate::new("G1", "x", bar, measured).holds;
-        assert_eq!(holds(Bar::AtLeast(2.5), 2.5), Some(true));
-        assert_eq!(holds(Bar::AtLeast(2.5), 2.4), Some(false));
-        assert_eq!(holds(Bar::AtMost(0.5), 0.5), Some(true));
-        assert_eq!(holds(Bar::AtMost(0.5), f64::NAN), Some(false), "an unknown value should miss the target");
-        assert_eq!(holds(Bar::None, 1.0), None);
+        assert_eq!(holds(Threshold::AtLeast(2.5), 2.5), Some(true));
+        assert_eq!(holds(Threshold::AtLeast(2.5), 2.4), Some(false));
+        assert_eq!(holds(Threshold::AtMost(0.5), 0.5), Some(true));
+        assert_eq!(
+            holds(Threshold::AtMost(0.5), f64::NAN),
+            Some(false),
+            "an unknown value should miss the target"
+        );
+        assert_eq!(holds(Threshold::None, 1.0), None);
     }
 
     #[test]
-    fn people_see_what_was_missed() {
+    fn report_marks_missed_targets() {
         let gates = vec![
-            Gate::new("G6", "throughput relative to etcd", Bar::AtLeast(2.5), 2.25)
+            Gate::new("G6", "throughput relative to etcd", Threshold::AtLeast(2.5), 2.25)
                 .with_note("2.1 to 2.4".to_owned()),
-            Gate::new("", "p50 relative to the normal disk", Bar::None, 3.0),
+            Gate::new("", "p50 relative to the normal disk", Threshold::None, 3.0),
         ];
         let text = Gates { engine: "fjall".to_owned(), scale_down: 1, gates }.to_string();
         let lines: Vec<String> = text

@@ -6,20 +6,20 @@
 use super::{
     args::GatesArgs,
     first_read,
-    gate::{Bar, Gate},
+    gate::{Gate, Threshold},
 };
 use crate::{
     error::Error,
     generator::{
-        args::{CompareArgs, LoadArgs, PeerName},
-        compare::{self, Comparison, Peer, Round},
+        args::{BaselineName, CompareArgs, LoadArgs},
+        compare::{self, BaselineInfo, Comparison, Round},
         disk::measure_disk,
         interrupt::unless_signalled,
         measure::measure,
         open::{open_cluster, open_gets},
         progress::Progress,
         report::{Figures, Setting},
-        run::{compared, generator},
+        run::{generator, run_comparison},
         target::Target,
         workload::Workload,
     },
@@ -54,51 +54,72 @@ const ETCD: &str = "--members 3 --keys 10000";
 /// Measures get throughput relative to etcd (gates G4 and G5).
 pub(super) async fn gets(args: &GatesArgs) -> Measured {
     let cluster = unless_signalled(args.cluster(STORES, &[])).await?;
-    let gets = async |line: &str| beside_etcd(args, &cluster, Workload::RawGet, line).await;
+    let gets = async |line: &str| compare_with_etcd(args, &cluster, Workload::RawGet, line).await;
     let linearizable = gets("--clients 64").await?;
     let stale = gets("--clients 256 --batch 16 --stale-reads").await?;
     Ok(vec![
-        rate("G4", "gets, 64 clients: throughput relative to etcd", Bar::AtLeast(2.5), &linearizable),
-        rate("G5", "batched gets, 256 clients: throughput relative to etcd stale reads", Bar::AtLeast(10.0), &stale),
+        throughput_gate(
+            "G4",
+            "gets, 64 clients: throughput relative to etcd",
+            Threshold::AtLeast(2.5),
+            &linearizable,
+        ),
+        throughput_gate(
+            "G5",
+            "batched gets, 256 clients: throughput relative to etcd stale reads",
+            Threshold::AtLeast(10.0),
+            &stale,
+        ),
     ])
 }
 
 /// Measures put throughput, CPU cost and latency relative to etcd (gates G6 to G10).
 pub(super) async fn puts(args: &GatesArgs) -> Measured {
     let cluster = unless_signalled(args.cluster(STORES, &[])).await?;
-    let puts = async |line: &str| beside_etcd(args, &cluster, Workload::RawPut, line).await;
+    let puts = async |line: &str| compare_with_etcd(args, &cluster, Workload::RawPut, line).await;
     let many = puts("--clients 64").await?;
     let batched = puts("--clients 256 --batch 16").await?;
     let one = puts("--clients 1").await?;
     let mut gates = vec![
-        rate("G6", "puts, 64 clients: throughput relative to etcd", Bar::AtLeast(2.5), &many),
+        throughput_gate(
+            "G6",
+            "puts, 64 clients: throughput relative to etcd",
+            Threshold::AtLeast(2.5),
+            &many,
+        ),
         Gate::new(
             "G7",
             "puts, 64 clients: CPU per put relative to etcd",
-            Bar::AtMost(0.4),
+            Threshold::AtMost(0.4),
             or_nan(many.cpu_ratio_median),
         ),
-        rate("G8", "batched puts, 256 clients: throughput relative to etcd unary puts", Bar::AtLeast(6.0), &batched),
+        throughput_gate(
+            "G8",
+            "batched puts, 256 clients: throughput relative to etcd unary puts",
+            Threshold::AtLeast(6.0),
+            &batched,
+        ),
         Gate::new(
             "G9",
             "puts, 1 client: p50 relative to etcd",
-            Bar::AtMost(0.75),
+            Threshold::AtMost(0.75),
             or_nan(one.p50_ratio_median),
         ),
     ];
-    for (whose, capacity) in [
+    for (system, capacity) in [
         ("etcd's", mean(&many, |round| round.theirs.ops_per_s)),
         ("tinykv's", mean(&many, |round| round.ours.ops_per_s)),
     ] {
         let at_rate = puts(&format!("--clients 64 --rate {:.0}", capacity / 2.0)).await?;
-        let what = format!("puts at half of {whose} capacity: p99 relative to etcd");
+        let what = format!("puts at half of {system} capacity: p99 relative to etcd");
         let p99 = |figures: fn(&Round) -> &Figures| {
             mean(&at_rate, |round| figures(round).p99_us as f64) / 1e3
         };
         let (ours, theirs) = (p99(|round| &round.ours), p99(|round| &round.theirs));
-        let note = format!("at {:.0} ops/s: tinykv {ours:.1} ms, etcd {theirs:.1} ms", capacity / 2.0);
+        let note =
+            format!("at {:.0} ops/s: tinykv {ours:.1} ms, etcd {theirs:.1} ms", capacity / 2.0);
         let ratio = or_nan(at_rate.p99_ratio_median);
-        gates.push(Gate::new("G10", what, Bar::AtMost(0.5), ratio).with_note(note));
+        gates.push(Gate::new("G10", what, Threshold::AtMost(0.5), ratio).with_note(note));
     }
     Ok(gates)
 }
@@ -110,29 +131,30 @@ pub(super) async fn regions(args: &GatesArgs) -> Measured {
     let mut gates = Vec::new();
     for (clients, bar) in [(1, 1.0), (64, 0.15), (256, 0.05)] {
         let load = args.load(&format!("--clients {clients}"));
-        let figures = alone(&one, &load).await?;
+        let figures = measure_puts(&one, &load).await?;
         let syncs = or_nan(figures.syncs_per_put) / STORES as f64;
         let what = format!("fsyncs per put per replica, {clients} clients");
-        gates.push(Gate::new("G12", what, Bar::AtMost(bar), syncs));
+        gates.push(Gate::new("G12", what, Threshold::AtMost(bar), syncs));
     }
 
     let many = unless_signalled(args.cluster(STORES, &[])).await?;
     let load = args.load("--clients 256");
-    let most = 10_000 / args.scale_down;
+    let max_regions = 10_000 / args.scale_down;
     let one = open_cluster(&load, &one.endpoints()).await?;
     for (regions, rate_bar, cpu_bar) in
-        [(1_000 / args.scale_down, 0.9, None), (most, 0.7, Some(2.0))]
+        [(1_000 / args.scale_down, 0.9, None), (max_regions, 0.7, Some(2.0))]
     {
         let many = unless_signalled(open_split(&load, &many.endpoints(), regions)).await?;
         // Write the same keys in the same order to both clusters.
-        let generate = |target: &dyn Target| writes(target, &load, most);
+        let generate = |target: &dyn Target| writes(target, &load, max_regions);
         let plan = load.plan(load.warmup);
         let rounds = compare::run(&many, &one, generate, plan, args.rounds).await?;
         let comparison = summary(&load, rounds);
         let what = format!("{} regions: throughput relative to one region", many.routes().count());
-        gates.push(rate("G16", &what, Bar::AtLeast(rate_bar), &comparison));
+        gates.push(throughput_gate("G16", &what, Threshold::AtLeast(rate_bar), &comparison));
         let what = format!("{} regions: CPU per put relative to one region", many.routes().count());
-        let (bar, cpu) = (cpu_bar.map_or(Bar::None, Bar::AtMost), comparison.cpu_ratio_median);
+        let (bar, cpu) =
+            (cpu_bar.map_or(Threshold::None, Threshold::AtMost), comparison.cpu_ratio_median);
         gates.push(Gate::new("G19", what, bar, or_nan(cpu)));
     }
     Ok(gates)
@@ -161,8 +183,8 @@ pub(super) async fn idle(args: &GatesArgs) -> Measured {
     let start = restart(&mut cluster, &load, &format!("{regions} regions")).await?;
     let what = format!("{regions} idle regions: % of one CPU, all stores combined");
     Ok(vec![
-        Gate::new("G17", what, Bar::AtMost(5.0), cpu).with_note(note),
-        Gate::new("G18", "idle regions: KiB of memory per replica", Bar::AtMost(4.0), kib),
+        Gate::new("G17", what, Threshold::AtMost(5.0), cpu).with_note(note),
+        Gate::new("G18", "idle regions: KiB of memory per replica", Threshold::AtMost(4.0), kib),
         start,
     ])
 }
@@ -179,22 +201,22 @@ pub(super) async fn data(args: &GatesArgs) -> Measured {
 
     let load = LoadArgs { seconds: 3 * args.seconds, ..args.load("--clients 64") };
     let target = open_cluster(&load, &cluster.endpoints()).await?;
-    let merged = measure_compaction(&target, &load).await?;
+    let report = measure_compaction(&target, &load).await?;
     drop(target);
-    let disturbance = &merged.disturbance;
+    let disturbance = &report.disturbance;
     let note = format!(
         "{:.1} ms vs {:.1} ms baseline; {} compactions",
         disturbance.disturbed.p99_us as f64 / 1e3,
         disturbance.quiet.p99_us as f64 / 1e3,
-        merged.compactions
+        report.compactions
     );
     let log = cluster.disk_bytes("raft") as f64 / STORES as f64 / f64::from(1 << 30);
     let start = restart(&mut cluster, &stored, &format!("{log:.2} GiB of Raft log")).await?;
     let (what, ratio) = ("puts during compaction: p99 relative to baseline", disturbance.p99_ratio);
     let worst = "puts during compaction: worst second relative to request rate";
     Ok(vec![
-        Gate::new("G20", what, Bar::AtMost(3.0), ratio).with_note(note),
-        Gate::new("G20", worst, Bar::AtLeast(0.6), disturbance.worst_second),
+        Gate::new("G20", what, Threshold::AtMost(3.0), ratio).with_note(note),
+        Gate::new("G20", worst, Threshold::AtLeast(0.6), disturbance.worst_second),
         start,
     ])
 }
@@ -214,17 +236,22 @@ pub(super) async fn replica(args: &GatesArgs) -> Measured {
     let quiet = disturbance.quiet.p99_us as f64 / 1e3;
     let disturbed = disturbance.disturbed.p99_us as f64 / 1e3;
     Ok(vec![
-        Gate::new("G27", "replica move: MB/s", Bar::AtLeast(150.0), report.mb_per_s)
+        Gate::new("G27", "replica move: MB/s", Threshold::AtLeast(150.0), report.mb_per_s)
             .with_note(note),
         Gate::new(
             "G27",
             "puts during replica move: p99 relative to baseline",
-            Bar::AtMost(3.0),
+            Threshold::AtMost(3.0),
             disturbance.p99_ratio,
         )
         .with_note(format!("{disturbed:.1} ms vs {quiet:.1} ms baseline")),
-        Gate::new("", "disk bandwidth for a large write: MB/s", Bar::None, disk.mb_per_s),
-        Gate::new("", "fsyncs during a large write: p99 relative to idle disk", Bar::None, disk.p99_ratio()),
+        Gate::new("", "disk bandwidth for a large write: MB/s", Threshold::None, disk.mb_per_s),
+        Gate::new(
+            "",
+            "fsyncs during a large write: p99 relative to idle disk",
+            Threshold::None,
+            disk.p99_ratio(),
+        ),
     ])
 }
 
@@ -233,29 +260,50 @@ pub(super) async fn txns(args: &GatesArgs) -> Measured {
     // API V2 allows raw and transactional data in the same cluster.
     let api = ["storage.api=v2"];
     let cluster = unless_signalled(args.cluster(STORES, &api)).await?;
-    let one_key = beside_etcd(args, &cluster, Workload::TxnWrite, "--clients 64").await?;
+    let one_key = compare_with_etcd(args, &cluster, Workload::TxnWrite, "--clients 64").await?;
     let writes = async |line: &str| {
         let line = format!("--clients 64 --keys-per-txn 2 --across-regions 2 {line}");
-        beside(args, &cluster, PeerName::RawPut, Workload::TxnWrite, &line).await
+        compare_with(args, &cluster, BaselineName::RawPut, Workload::TxnWrite, &line).await
     };
     let two_regions = writes("").await?;
     let two_regions_batched = writes("--batch 16").await?;
     drop(cluster);
 
-    let alone = [api[0], "replication.max-replicas=1"];
-    let one = unless_signalled(args.cluster(1, &alone)).await?;
-    let reads =
-        async |line: &str| beside(args, &one, PeerName::Echo, Workload::TxnRead, line).await;
+    let single_replica = [api[0], "replication.max-replicas=1"];
+    let one = unless_signalled(args.cluster(1, &single_replica)).await?;
+    let reads = async |line: &str| {
+        compare_with(args, &one, BaselineName::Echo, Workload::TxnRead, line).await
+    };
     let unary = reads("--clients 64").await?;
     let batched = reads("--clients 256 --batch 16").await?;
     let get = mean(&batched, |round| or_nan(round.ours.server_cpu_us_per_op));
     let call = mean(&unary, |round| or_nan(round.theirs.server_cpu_us_per_op));
     Ok(vec![
-        rate("G23", "single-key transactions: throughput relative to etcd", Bar::AtLeast(1.5), &one_key),
-        cpu("G24", "2-key, 2-region transactions: CPU relative to a raw put", Bar::AtMost(5.0), &two_regions),
-        cpu("", "batched 2-key, 2-region transactions: CPU relative to a raw put", Bar::None, &two_regions_batched),
-        rate("", "KvGet, 64 clients: throughput relative to the echo server", Bar::AtLeast(0.6), &unary),
-        Gate::new("", "batched KvGet, 256 clients: µs of CPU per get", Bar::AtMost(8.0), get)
+        throughput_gate(
+            "G23",
+            "single-key transactions: throughput relative to etcd",
+            Threshold::AtLeast(1.5),
+            &one_key,
+        ),
+        cpu_gate(
+            "G24",
+            "2-key, 2-region transactions: CPU relative to a raw put",
+            Threshold::AtMost(5.0),
+            &two_regions,
+        ),
+        cpu_gate(
+            "",
+            "batched 2-key, 2-region transactions: CPU relative to a raw put",
+            Threshold::None,
+            &two_regions_batched,
+        ),
+        throughput_gate(
+            "",
+            "KvGet, 64 clients: throughput relative to the echo server",
+            Threshold::AtLeast(0.6),
+            &unary,
+        ),
+        Gate::new("", "batched KvGet, 256 clients: µs of CPU per get", Threshold::AtMost(8.0), get)
             .with_note(format!("echo server unary call: {call:.0} µs (the target assumes 15 µs)")),
     ])
 }
@@ -264,7 +312,7 @@ pub(super) async fn txns(args: &GatesArgs) -> Measured {
 pub(super) async fn sql(args: &GatesArgs) -> Measured {
     let cluster = unless_signalled(args.cluster(1, &["replication.max-replicas=1"])).await?;
     let queries = async |workload: Workload| {
-        beside(args, &cluster, PeerName::TxnRead, workload, "--clients 64").await
+        compare_with(args, &cluster, BaselineName::TxnRead, workload, "--clients 64").await
     };
     let by_key = queries(Workload::SqlPoint).await?;
     let by_index = queries(Workload::SqlIndex).await?;
@@ -273,12 +321,27 @@ pub(super) async fn sql(args: &GatesArgs) -> Measured {
     let endpoints = cluster.endpoints();
     let gets = unless_signalled(open_gets(Workload::SqlPoint, &load, &endpoints)).await?;
     let aggregates = AggregatesArgs { rounds: args.rounds, aggregates: 1, load };
-    let beside_aggregates = measure_aggregates(&gets, &aggregates).await?;
-    let ratio = beside_aggregates.p99_ratio_median;
+    let during_aggregates = measure_aggregates(&gets, &aggregates).await?;
+    let ratio = during_aggregates.p99_ratio_median;
     Ok(vec![
-        cpu("", "SQL query by primary key: CPU relative to KvGet", Bar::AtMost(3.0), &by_key),
-        cpu("", "SQL query by unique index: CPU relative to KvGet", Bar::AtMost(3.0), &by_index),
-        Gate::new("", "KvGet during aggregates: p99 relative to baseline", Bar::AtMost(2.0), ratio),
+        cpu_gate(
+            "",
+            "SQL query by primary key: CPU relative to KvGet",
+            Threshold::AtMost(3.0),
+            &by_key,
+        ),
+        cpu_gate(
+            "",
+            "SQL query by unique index: CPU relative to KvGet",
+            Threshold::AtMost(3.0),
+            &by_index,
+        ),
+        Gate::new(
+            "",
+            "KvGet during aggregates: p99 relative to baseline",
+            Threshold::AtMost(2.0),
+            ratio,
+        ),
     ])
 }
 
@@ -291,22 +354,22 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
     settings.extend(LARGE_REGIONS);
     let cluster = unless_signalled(args.cluster(1, &settings)).await?;
     let load = LoadArgs { seconds: 3 * args.seconds, ..args.load("") };
-    let asked = NeighborsArgs { neighbors: 64, kinds: Vec::new(), load };
-    let report = measure_neighbors(&asked, &cluster.endpoints()).await?;
+    let neighbors_args = NeighborsArgs { neighbors: 64, kinds: Vec::new(), load };
+    let report = measure_neighbors(&neighbors_args, &cluster.endpoints()).await?;
     let p99 = |what: &str, disturbance: &Disturbance| {
         let what = format!("{what} with 64 noisy neighbors: p99 relative to baseline");
         let ms = |figures: &Figures| figures.p99_us as f64 / 1e3;
-        let (beside, alone) = (ms(&disturbance.disturbed), ms(&disturbance.quiet));
-        let note = format!("{beside:.1} ms vs {alone:.1} ms baseline");
-        Gate::new("", what, Bar::AtMost(5.0), disturbance.p99_ratio).with_note(note)
+        let (disturbed, baseline) = (ms(&disturbance.disturbed), ms(&disturbance.quiet));
+        let note = format!("{disturbed:.1} ms vs {baseline:.1} ms baseline");
+        Gate::new("", what, Threshold::AtMost(5.0), disturbance.p99_ratio).with_note(note)
     };
     let peak = report.peak_bytes.map(|bytes| bytes as f64 / f64::from(1 << 20));
     let survived = if report.survived == Some(true) { "" } else { "the store process EXITED" };
-    let bar = Bar::AtMost(f64::from(MEMORY_MIB));
+    let bar = Threshold::AtMost(f64::from(MEMORY_MIB));
     let (slowest, time) = report.time_ratio();
     let (largest, memory) = report.memory_ratio();
     let grows = |what: &str, kind: &str, ratio| {
-        Gate::new("", what, Bar::AtMost(11.0), ratio).with_note(kind.to_owned())
+        Gate::new("", what, Threshold::AtMost(11.0), ratio).with_note(kind.to_owned())
     };
     Ok(vec![
         p99("gets", &report.gets),
@@ -340,7 +403,7 @@ pub(super) async fn slow_disk(args: &GatesArgs) -> Measured {
             mean(&comparison, |round| figures(round).p50_us as f64) / 1e3
         };
         let (ours, theirs) = (p50(|round| &round.ours), p50(|round| &round.theirs));
-        let gate = rate("", &what, Bar::None, &comparison);
+        let gate = throughput_gate("", &what, Threshold::None, &comparison);
         let note = format!("{}; p50 {ours:.1} ms vs {theirs:.1} ms without the delay", gate.note);
         gates.push(gate.with_note(note));
     }
@@ -348,29 +411,29 @@ pub(super) async fn slow_disk(args: &GatesArgs) -> Measured {
 }
 
 /// Compares the cluster with etcd, using the load options in `line`.
-async fn beside_etcd(
+async fn compare_with_etcd(
     args: &GatesArgs,
     cluster: &Cluster,
     workload: Workload,
     line: &str,
 ) -> Result<Comparison, Error> {
-    beside(args, cluster, PeerName::Etcd, workload, &format!("{ETCD} {line}")).await
+    compare_with(args, cluster, BaselineName::Etcd, workload, &format!("{ETCD} {line}")).await
 }
 
 /// Compares the cluster with a baseline, using the load options in `line`.
-async fn beside(
+async fn compare_with(
     args: &GatesArgs,
     cluster: &Cluster,
-    with: PeerName,
+    with: BaselineName,
     workload: Workload,
     line: &str,
 ) -> Result<Comparison, Error> {
     let (load, rounds) = (args.load(line), args.rounds);
-    compared(&CompareArgs { workload, with, rounds, load }, &cluster.endpoints()).await
+    run_comparison(&CompareArgs { workload, with, rounds, load }, &cluster.endpoints()).await
 }
 
 /// Measures raw puts on one cluster, without a baseline.
-async fn alone(cluster: &Cluster, load: &LoadArgs) -> Result<Figures, Error> {
+async fn measure_puts(cluster: &Cluster, load: &LoadArgs) -> Result<Figures, Error> {
     let target = open_cluster(load, &cluster.endpoints()).await?;
     let generator = generator(Workload::RawPut, load, &target);
     let progress = Progress::new("puts");
@@ -381,25 +444,31 @@ async fn restart(cluster: &mut Cluster, load: &LoadArgs, with: &str) -> Result<G
     let answered = unless_signalled(first_read::after_kill(cluster, load)).await?;
     let note = format!("all readers succeeded by {:.2} s", answered.last.as_secs_f64());
     let what = format!("kill -9 of all stores, {with}: seconds to first read");
-    Ok(Gate::new("G26", what, Bar::AtMost(5.0), answered.first.as_secs_f64()).with_note(note))
+    Ok(Gate::new("G26", what, Threshold::AtMost(5.0), answered.first.as_secs_f64()).with_note(note))
 }
 
 /// Summarises the rounds of a comparison between two tinykv clusters.
 pub(super) fn summary(load: &LoadArgs, rounds: Vec<Round>) -> Comparison {
     let setting = Setting::new(Workload::RawPut, "tinykv", load.batch, load);
-    let peer = Peer { with: "tinykv", with_batch: load.batch.unwrap_or(0), with_members: None };
-    Comparison::new(setting, peer, rounds)
+    let baseline =
+        BaselineInfo { with: "tinykv", with_batch: load.batch.unwrap_or(0), with_members: None };
+    Comparison::new(setting, baseline, rounds)
 }
 
 /// Builds a gate from a comparison's median throughput ratio.
-pub(super) fn rate(gate: &'static str, what: &str, bar: Bar, comparison: &Comparison) -> Gate {
+pub(super) fn throughput_gate(
+    gate: &'static str,
+    what: &str,
+    bar: Threshold,
+    comparison: &Comparison,
+) -> Gate {
     let ours = mean(comparison, |round| round.ours.ops_per_s);
     let note = format!("{}; {ours:.0} ops/s", spread(comparison, |round| round.ratio));
     Gate::new(gate, what, bar, or_nan(comparison.ratio_median)).with_note(note)
 }
 
 /// Builds a gate from a comparison's median ratio of server CPU time per request.
-fn cpu(gate: &'static str, what: &str, bar: Bar, comparison: &Comparison) -> Gate {
+fn cpu_gate(gate: &'static str, what: &str, bar: Threshold, comparison: &Comparison) -> Gate {
     let ours = mean(comparison, |round| or_nan(round.ours.server_cpu_us_per_op));
     let note = format!("{}; {ours:.0} µs", spread(comparison, |round| round.cpu_ratio));
     Gate::new(gate, what, bar, or_nan(comparison.cpu_ratio_median)).with_note(note)
@@ -407,16 +476,18 @@ fn cpu(gate: &'static str, what: &str, bar: Bar, comparison: &Comparison) -> Gat
 
 /// Formats the range of the per-round ratios, followed by the error count if any request failed.
 fn spread(comparison: &Comparison, ratio: impl Fn(&Round) -> Option<f64>) -> String {
-    let (least, most) = comparison
+    let (lowest, highest) = comparison
         .rounds
         .iter()
         .filter_map(ratio)
-        .fold((f64::INFINITY, 0.0_f64), |(least, most), ratio| (least.min(ratio), most.max(ratio)));
+        .fold((f64::INFINITY, 0.0_f64), |(lowest, highest), ratio| {
+            (lowest.min(ratio), highest.max(ratio))
+        });
     let errors = match comparison.errors {
         0 => String::new(),
         errors => format!("; {errors} ERRORS"),
     };
-    format!("{least:.2} to {most:.2}{errors}")
+    format!("{lowest:.2} to {highest:.2}{errors}")
 }
 
 fn mean(comparison: &Comparison, of: impl Fn(&Round) -> f64) -> f64 {

@@ -17,7 +17,7 @@ use types::limits;
 use crate::{
     error::{Error, OpError},
     generator::target::{
-        free::{Expected, FreeConnection, Question},
+        passthrough::{Expected, PassthroughConnection, RpcSpec},
         routes::Routes,
     },
 };
@@ -100,23 +100,23 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Size {
     /// The largest size that the limits allow.
-    Whole,
+    Max,
     /// A tenth of the maximum size.
     Tenth,
 }
 
 impl Size {
-    fn of(self, whole: usize) -> usize {
+    fn of(self, max: usize) -> usize {
         match self {
-            Size::Whole => whole,
-            Size::Tenth => whole / 10,
+            Size::Max => max,
+            Size::Tenth => max / 10,
         }
     }
 
     /// Returns the key prefix of the shared large values of this size.
     fn name(self) -> &'static str {
         match self {
-            Size::Whole => "whole",
+            Size::Max => "whole",
             Size::Tenth => "tenth",
         }
     }
@@ -126,18 +126,18 @@ impl Size {
 #[derive(Clone, Debug)]
 pub(super) struct Neighbor {
     client: Client,
-    raw: FreeConnection,
-    txn: FreeConnection,
+    raw: PassthroughConnection,
+    txn: PassthroughConnection,
     /// The neighbor's index, which keeps its keys distinct from those of other neighbors.
     number: usize,
     /// Random bytes that values are sliced from.
     random: Bytes,
 }
 
-type Asked = Result<Duration, OpError>;
+type Timed = Result<Duration, OpError>;
 
-const fn question(path: &'static str, expected: Expected) -> Question {
-    Question { path, expected }
+const fn rpc_spec(path: &'static str, expected: Expected) -> RpcSpec {
+    RpcSpec { path, expected }
 }
 
 impl Neighbor {
@@ -150,15 +150,16 @@ impl Neighbor {
         let routes = |layout| Rc::new(Routes::of(client.clone(), layout, count));
         let (raw, txn) = (routes(client.layout()), routes(client.txn_layout()));
         if !matches!(client.layout(), KeyLayout::RawV2 { .. }) {
-            let message = "neighbors send both raw and transactional requests, so the cluster needs storage.api v2";
+            let message = "neighbors send both raw and transactional requests, so the cluster needs \
+                 storage.api v2";
             return Err(Error::Usage(message.to_owned()));
         }
         let mut rng = fastrand::Rng::with_seed(1);
         let random: Bytes = (0..limits::VALUE_BYTES_MAX).map(|_| rng.u8(..)).collect();
         let neighbor = |number| Neighbor {
             client: client.clone(),
-            raw: FreeConnection::new(Rc::clone(&raw), number),
-            txn: FreeConnection::new(Rc::clone(&txn), number),
+            raw: PassthroughConnection::new(Rc::clone(&raw), number),
+            txn: PassthroughConnection::new(Rc::clone(&txn), number),
             number,
             random: random.clone(),
         };
@@ -166,11 +167,11 @@ impl Neighbor {
     }
 
     /// Writes the data that all neighbors read.
-    pub(super) async fn stock(&self) -> Result<(), OpError> {
+    pub(super) async fn load_shared_data(&self) -> Result<(), OpError> {
         self.put_pairs(b"stock", PAIRS).await?;
         let rows = (0..PAIRS).map(|row| (self.row_key(row), self.row())).collect();
         self.write_txn(rows).await?;
-        for size in [Size::Whole, Size::Tenth] {
+        for size in [Size::Max, Size::Tenth] {
             let value = self.random.slice(..size.of(limits::VALUE_BYTES_MAX));
             for number in 0..VALUES {
                 self.put(large_key(self.client.layout(), size, number), value.clone()).await?;
@@ -183,7 +184,7 @@ impl Neighbor {
 
     /// Sends one request of the given kind, along with any setup and cleanup requests. Returns the
     /// latency of the main request only.
-    pub(super) async fn ask(&self, kind: Kind, size: Size) -> Asked {
+    pub(super) async fn send(&self, kind: Kind, size: Size) -> Timed {
         let pairs = size.of(PAIRS);
         let value = size.of(limits::VALUE_BYTES_MAX);
         match kind {
@@ -193,28 +194,27 @@ impl Neighbor {
             }
             Kind::RawBatchPut => self.put_pairs(&self.own(b"batch"), pairs).await,
             Kind::RawGet => {
-                let (key, asked) =
-                    (large_key(self.client.layout(), size, 0), "/tikvpb.Tikv/RawGet");
+                let (key, rpc) = (large_key(self.client.layout(), size, 0), "/tikvpb.Tikv/RawGet");
                 let get = |context| kvrpcpb::RawGetRequest {
                     context,
                     key: key.clone(),
                     ..Default::default()
                 };
-                self.raw.ask(question(asked, Expected::Found(value)), &key, get).await
+                self.raw.call(rpc_spec(rpc, Expected::Found(value)), &key, get).await
             }
             Kind::RawBatchGet => {
                 let keys = large_keys(self.client.layout(), size);
-                let asked = question("/tikvpb.Tikv/RawBatchGet", Expected::Found(VALUES * value));
+                let rpc = rpc_spec("/tikvpb.Tikv/RawBatchGet", Expected::Found(VALUES * value));
                 let get = |context| kvrpcpb::RawBatchGetRequest {
                     context,
                     keys: keys.clone(),
                     ..Default::default()
                 };
-                self.raw.ask(asked, &keys[0], get).await
+                self.raw.call(rpc, &keys[0], get).await
             }
             Kind::RawScan => {
                 let start_key = self.pair_key(b"stock", 0);
-                let asked = question("/tikvpb.Tikv/RawScan", Expected::Found(pairs * PAIR_BYTES));
+                let rpc = rpc_spec("/tikvpb.Tikv/RawScan", Expected::Found(pairs * PAIR_BYTES));
                 let scan = |context| kvrpcpb::RawScanRequest {
                     context,
                     start_key: start_key.clone(),
@@ -222,7 +222,7 @@ impl Neighbor {
                     limit: u32::MAX,
                     ..Default::default()
                 };
-                self.raw.ask(asked, &start_key, scan).await
+                self.raw.call(rpc, &start_key, scan).await
             }
             Kind::RawBatchScan => {
                 let ranges = size.of(RANGES);
@@ -239,7 +239,7 @@ impl Neighbor {
                     ..Default::default()
                 };
                 let start = self.pair_key(b"stock", 0);
-                self.raw.ask(question("/tikvpb.Tikv/RawBatchScan", found), &start, scan).await
+                self.raw.call(rpc_spec("/tikvpb.Tikv/RawBatchScan", found), &start, scan).await
             }
             Kind::RawDeleteRange => {
                 let name = self.own(b"range");
@@ -251,8 +251,8 @@ impl Neighbor {
                     end_key: self.pair_key(&name, pairs),
                     ..Default::default()
                 };
-                let asked = question("/tikvpb.Tikv/RawDeleteRange", Expected::Done);
-                self.raw.ask(asked, &start_key, delete).await
+                let rpc = rpc_spec("/tikvpb.Tikv/RawDeleteRange", Expected::Done);
+                self.raw.call(rpc, &start_key, delete).await
             }
             Kind::KvGet => {
                 let (key, version) =
@@ -264,24 +264,24 @@ impl Neighbor {
                     ..Default::default()
                 };
                 self.txn
-                    .ask(question("/tikvpb.Tikv/KvGet", Expected::Found(value)), &key, get)
+                    .call(rpc_spec("/tikvpb.Tikv/KvGet", Expected::Found(value)), &key, get)
                     .await
             }
             Kind::KvBatchGet => {
                 let (keys, version) =
                     (large_keys(self.client.txn_layout(), size), self.now().await?);
-                let asked = question("/tikvpb.Tikv/KvBatchGet", Expected::Found(VALUES * value));
+                let rpc = rpc_spec("/tikvpb.Tikv/KvBatchGet", Expected::Found(VALUES * value));
                 let get = |context| kvrpcpb::BatchGetRequest {
                     context,
                     keys: keys.clone(),
                     version,
                     ..Default::default()
                 };
-                self.txn.ask(asked, &keys[0], get).await
+                self.txn.call(rpc, &keys[0], get).await
             }
             Kind::KvScan => {
                 let (start_key, version) = (self.row_key(0), self.now().await?);
-                let asked = question("/tikvpb.Tikv/KvScan", Expected::Found(pairs * PAIR_BYTES));
+                let rpc = rpc_spec("/tikvpb.Tikv/KvScan", Expected::Found(pairs * PAIR_BYTES));
                 let scan = |context| kvrpcpb::ScanRequest {
                     context,
                     start_key: start_key.clone(),
@@ -290,9 +290,9 @@ impl Neighbor {
                     version,
                     ..Default::default()
                 };
-                self.txn.ask(asked, &start_key, scan).await
+                self.txn.call(rpc, &start_key, scan).await
             }
-            Kind::Coprocessor => self.ask_for_rows(pairs).await,
+            Kind::Coprocessor => self.scan_rows(pairs).await,
             Kind::SplitRegion => self.split(size.of(limits::SPLIT_REGIONS_MAX as usize)).await,
             Kind::Prewrite
             | Kind::Commit
@@ -305,20 +305,20 @@ impl Neighbor {
 
     /// Locks `pairs` keys and then releases the locks. Returns the latency of the request that
     /// `kind` names.
-    async fn lock(&self, kind: Kind, pairs: usize) -> Asked {
+    async fn lock(&self, kind: Kind, pairs: usize) -> Timed {
         let layout = self.client.txn_layout();
         let keys: Vec<Bytes> = (0..pairs).map(|pair| self.key(layout, b"lock", pair)).collect();
         let start = self.now().await?;
         if kind == Kind::PessimisticLock {
             let took = self.lock_pessimistically(&keys, start).await?;
-            let asked = question("/tikvpb.Tikv/KVPessimisticRollback", Expected::Done);
-            let free = |context| kvrpcpb::PessimisticRollbackRequest {
+            let rpc = rpc_spec("/tikvpb.Tikv/KVPessimisticRollback", Expected::Done);
+            let release = |context| kvrpcpb::PessimisticRollbackRequest {
                 context,
                 start_version: start,
                 for_update_ts: start,
                 keys: keys.clone(),
             };
-            self.txn.ask(asked, &keys[0], free).await?;
+            self.txn.call(rpc, &keys[0], release).await?;
             return Ok(took);
         }
         let value = self.random.slice(..PAIR_BYTES);
@@ -327,36 +327,36 @@ impl Neighbor {
         match kind {
             Kind::Commit => self.commit(&keys, start).await,
             Kind::ResolveLock => {
-                let asked = question("/tikvpb.Tikv/KvResolveLock", Expected::Done);
-                let free = |context| kvrpcpb::ResolveLockRequest {
+                let rpc = rpc_spec("/tikvpb.Tikv/KvResolveLock", Expected::Done);
+                let release = |context| kvrpcpb::ResolveLockRequest {
                     context,
                     start_version: start,
                     ..Default::default()
                 };
-                self.txn.ask(asked, &keys[0], free).await
+                self.txn.call(rpc, &keys[0], release).await
             }
             _ => {
                 let scanned = match kind {
                     Kind::ScanLock => Some(self.scan_locks(&keys, start).await?),
                     _ => None,
                 };
-                let asked = question("/tikvpb.Tikv/KvBatchRollback", Expected::Done);
-                let free = |context| kvrpcpb::BatchRollbackRequest {
+                let rpc = rpc_spec("/tikvpb.Tikv/KvBatchRollback", Expected::Done);
+                let release = |context| kvrpcpb::BatchRollbackRequest {
                     context,
                     start_version: start,
                     keys: keys.clone(),
                     ..Default::default()
                 };
-                let freed = self.txn.ask(asked, &keys[0], free).await?;
+                let released = self.txn.call(rpc, &keys[0], release).await?;
                 Ok(match kind {
                     Kind::Prewrite => prewritten,
-                    _ => scanned.unwrap_or(freed),
+                    _ => scanned.unwrap_or(released),
                 })
             }
         }
     }
 
-    async fn scan_locks(&self, keys: &[Bytes], version: u64) -> Asked {
+    async fn scan_locks(&self, keys: &[Bytes], version: u64) -> Timed {
         let found = Expected::Found(keys.len() * keys[0].len());
         let end_key: Bytes = [keys.last().unwrap_or(&keys[0]), &b"\0"[..]].concat().into();
         let scan = |context| kvrpcpb::ScanLockRequest {
@@ -366,10 +366,10 @@ impl Neighbor {
             end_key: end_key.clone(),
             limit: 0,
         };
-        self.txn.ask(question("/tikvpb.Tikv/KvScanLock", found), &keys[0], scan).await
+        self.txn.call(rpc_spec("/tikvpb.Tikv/KvScanLock", found), &keys[0], scan).await
     }
 
-    async fn lock_pessimistically(&self, keys: &[Bytes], start: u64) -> Asked {
+    async fn lock_pessimistically(&self, keys: &[Bytes], start: u64) -> Timed {
         let mutation = |key: &Bytes| kvrpcpb::Mutation {
             op: kvrpcpb::Op::PessimisticLock.into(),
             key: key.clone(),
@@ -384,11 +384,11 @@ impl Neighbor {
             for_update_ts: start,
             ..Default::default()
         };
-        let asked = question("/tikvpb.Tikv/KvPessimisticLock", Expected::Done);
-        self.txn.ask(asked, &keys[0], lock).await
+        let rpc = rpc_spec("/tikvpb.Tikv/KvPessimisticLock", Expected::Done);
+        self.txn.call(rpc, &keys[0], lock).await
     }
 
-    async fn prewrite(&self, writes: &[(Bytes, Bytes)], start: u64) -> Asked {
+    async fn prewrite(&self, writes: &[(Bytes, Bytes)], start: u64) -> Timed {
         let mutation = |(key, value): &(Bytes, Bytes)| kvrpcpb::Mutation {
             op: kvrpcpb::Op::Put.into(),
             key: key.clone(),
@@ -405,10 +405,10 @@ impl Neighbor {
             txn_size: writes.len() as u64,
             ..Default::default()
         };
-        self.txn.ask(question("/tikvpb.Tikv/KvPrewrite", Expected::Done), primary, prewrite).await
+        self.txn.call(rpc_spec("/tikvpb.Tikv/KvPrewrite", Expected::Done), primary, prewrite).await
     }
 
-    async fn commit(&self, keys: &[Bytes], start: u64) -> Asked {
+    async fn commit(&self, keys: &[Bytes], start: u64) -> Timed {
         let end = self.now().await?;
         let commit = |context| kvrpcpb::CommitRequest {
             context,
@@ -417,7 +417,7 @@ impl Neighbor {
             commit_version: end,
             ..Default::default()
         };
-        self.txn.ask(question("/tikvpb.Tikv/KvCommit", Expected::Done), &keys[0], commit).await
+        self.txn.call(rpc_spec("/tikvpb.Tikv/KvCommit", Expected::Done), &keys[0], commit).await
     }
 
     async fn write_txn(&self, writes: Vec<(Bytes, Bytes)>) -> Result<(), OpError> {
@@ -428,7 +428,7 @@ impl Neighbor {
     }
 
     /// Scans the first `rows` rows of the shared table through the coprocessor.
-    async fn ask_for_rows(&self, rows: usize) -> Asked {
+    async fn scan_rows(&self, rows: usize) -> Timed {
         let column = tipb::ColumnInfo {
             column_id: Some(i64::from(COLUMN)),
             tp: Some(VARCHAR),
@@ -459,11 +459,11 @@ impl Neighbor {
             ..Default::default()
         };
         let found = Expected::Rows(rows * PAIR_BYTES);
-        self.txn.ask(question("/tikvpb.Tikv/Coprocessor", found), &start, select).await
+        self.txn.call(rpc_spec("/tikvpb.Tikv/Coprocessor", found), &start, select).await
     }
 
     /// Splits the last region at `keys` new keys, which sort after all earlier split keys.
-    async fn split(&self, keys: usize) -> Asked {
+    async fn split(&self, keys: usize) -> Timed {
         let layout = self.client.txn_layout();
         let name = format!("~{:020}", self.now().await?);
         let keys: Vec<Bytes> =
@@ -474,20 +474,20 @@ impl Neighbor {
             ..Default::default()
         };
         let found = Expected::Found(keys.len() * keys[0].len());
-        self.txn.ask(question("/tikvpb.Tikv/SplitRegion", found), &keys[0], split).await
+        self.txn.call(rpc_spec("/tikvpb.Tikv/SplitRegion", found), &keys[0], split).await
     }
 
-    async fn put(&self, key: Bytes, value: Bytes) -> Asked {
+    async fn put(&self, key: Bytes, value: Bytes) -> Timed {
         let put = |context| kvrpcpb::RawPutRequest {
             context,
             key: key.clone(),
             value: value.clone(),
             ..Default::default()
         };
-        self.raw.ask(question("/tikvpb.Tikv/RawPut", Expected::Done), &key, put).await
+        self.raw.call(rpc_spec("/tikvpb.Tikv/RawPut", Expected::Done), &key, put).await
     }
 
-    async fn put_pairs(&self, name: &[u8], pairs: usize) -> Asked {
+    async fn put_pairs(&self, name: &[u8], pairs: usize) -> Timed {
         let pair = |pair| kvrpcpb::KvPair {
             key: self.pair_key(name, pair),
             value: self.random.slice(..PAIR_BYTES),
@@ -498,8 +498,8 @@ impl Neighbor {
             pairs: (0..pairs).map(pair).collect(),
             ..Default::default()
         };
-        let asked = question("/tikvpb.Tikv/RawBatchPut", Expected::Done);
-        self.raw.ask(asked, &self.pair_key(name, 0), put).await
+        let rpc = rpc_spec("/tikvpb.Tikv/RawBatchPut", Expected::Done);
+        self.raw.call(rpc, &self.pair_key(name, 0), put).await
     }
 
     async fn now(&self) -> Result<u64, OpError> {

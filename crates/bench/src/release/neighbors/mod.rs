@@ -55,10 +55,10 @@ const TIME_MIN: Duration = Duration::from_millis(2);
 const MEMORY_MIN: u64 = 16 << 20;
 
 /// The timeout for a neighbor's request.
-const PATIENCE: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The delay after a neighbor's request fails.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Arguments of `bench neighbors`.
 #[derive(Clone, Debug, Args)]
@@ -149,33 +149,37 @@ pub(crate) async fn measure_neighbors(
     let gets = Baseline::measure(&target, Workload::RawGet, &load).await?;
     let puts = Baseline::measure(&target, Workload::RawPut, &load).await?;
 
-    let alone = Neighbor::connect(endpoints, 1).await?.remove(0);
+    let neighbor = Neighbor::connect(endpoints, 1).await?.remove(0);
     let failed = |error: OpError| Error::Load(error.to_string());
-    unless_signalled(async { alone.stock().await.map_err(failed) }).await?;
-    let growth = unless_signalled(grow(&alone, &kinds, &pids)).await?;
-    process::forget_peak(&pids);
+    unless_signalled(async { neighbor.load_shared_data().await.map_err(failed) }).await?;
+    let growth = unless_signalled(measure_growth(&neighbor, &kinds, &pids)).await?;
+    process::reset_peak(&pids);
 
     let length = load.warmup + load.seconds;
-    let crowd = async || crowd(endpoints, args.neighbors, &kinds, length).await;
-    let (gets, mut tallies) = gets.beside(crowd()).await?;
-    let (puts, others) = puts.beside(crowd()).await?;
+    let crowd = async || run_neighbors(endpoints, args.neighbors, &kinds, length).await;
+    let (gets, mut tallies) = gets.measure_during(crowd()).await?;
+    let (puts, others) = puts.measure_during(crowd()).await?;
     for (kind, tally) in others {
         tallies.entry(kind).or_default().add(tally);
     }
-    let survived = (!pids.is_empty()).then(|| process::costs(&pids).is_some());
+    let survived = (!pids.is_empty()).then(|| process::usage(&pids).is_some());
     let (neighbors, peak_bytes) = (args.neighbors, process::peak_bytes(&pids));
     Ok(NeighborsReport { neighbors, growth, gets, puts, tallies, survived, peak_bytes })
 }
 
 /// Measures each kind of request on its own, alternating between the two sizes.
-async fn grow(neighbor: &Neighbor, kinds: &[Kind], pids: &[u32]) -> Result<Vec<Growth>, Error> {
+async fn measure_growth(
+    neighbor: &Neighbor,
+    kinds: &[Kind],
+    pids: &[u32],
+) -> Result<Vec<Growth>, Error> {
     let mut growth = Vec::new();
     for &kind in kinds {
         let tries = if kind == Kind::SplitRegion { 1 } else { TRIES };
         let (mut tenth, mut whole) = (Vec::new(), Vec::new());
         for _ in 0..tries {
-            tenth.push(ask_alone(neighbor, kind, Size::Tenth, pids).await?);
-            whole.push(ask_alone(neighbor, kind, Size::Whole, pids).await?);
+            tenth.push(measure_request(neighbor, kind, Size::Tenth, pids).await?);
+            whole.push(measure_request(neighbor, kind, Size::Max, pids).await?);
         }
         growth.push(Growth::new(kind, usual_cost(tenth), usual_cost(whole)));
     }
@@ -183,17 +187,17 @@ async fn grow(neighbor: &Neighbor, kinds: &[Kind], pids: &[u32]) -> Result<Vec<G
 }
 
 /// Measures the latency and memory cost of one request, with no other requests in flight.
-async fn ask_alone(
+async fn measure_request(
     neighbor: &Neighbor,
     kind: Kind,
     size: Size,
     pids: &[u32],
 ) -> Result<Cost, Error> {
-    process::forget_peak(pids);
-    let before = process::costs(pids).map(|costs| costs.resident_bytes);
-    let asked = tokio::time::timeout(PATIENCE, neighbor.ask(kind, size)).await;
-    let refused = |error: OpError| Error::Load(format!("{}: {error}", kind.name()));
-    let took = asked.unwrap_or(Err(OpError::Unanswered)).map_err(refused)?;
+    process::reset_peak(pids);
+    let before = process::usage(pids).map(|costs| costs.resident_bytes);
+    let result = tokio::time::timeout(REQUEST_TIMEOUT, neighbor.send(kind, size)).await;
+    let failed = |error: OpError| Error::Load(format!("{}: {error}", kind.name()));
+    let took = result.unwrap_or(Err(OpError::Unanswered)).map_err(failed)?;
     let more = Option::zip(process::peak_bytes(pids), before);
     Ok((took, more.map(|(peak, before)| peak.saturating_sub(before))))
 }
@@ -208,39 +212,41 @@ fn usual_cost(mut costs: Vec<Cost>) -> Cost {
 
 /// Runs `count` neighbors on a separate thread for `length`, and returns the outcomes of their
 /// requests.
-async fn crowd(
+async fn run_neighbors(
     endpoints: &[String],
     count: usize,
     kinds: &[Kind],
     length: Duration,
 ) -> Result<Tallies, Error> {
-    let machine = |source| Error::Machine { what: "start the neighbors thread", source };
+    let os_error = |source| Error::Os { what: "start the neighbors thread", source };
     let (endpoints, kinds) = (endpoints.to_vec(), kinds.to_vec());
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let body = move || {
         // If the priority cannot be lowered, run at normal priority.
         let _ = rustix::process::setpriority_process(None, 19);
         let runtime =
             Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
-        let asked = runtime.map_err(machine).and_then(|runtime| {
-            let asked = runtime.block_on(ask_all(&endpoints, count, &kinds, length));
+        let result = runtime.map_err(os_error).and_then(|runtime| {
+            let result = runtime.block_on(send_requests(&endpoints, count, &kinds, length));
             runtime.shutdown_timeout(Duration::ZERO);
-            asked
+            result
         });
-        let _ = tell.send(asked);
+        let _ = sender.send(result);
     };
-    thread::Builder::new().name("neighbors".to_owned()).spawn(body).map_err(machine)?;
-    told.await.unwrap_or_else(|_| Err(Error::Load("the neighbors thread exited without a result".to_owned())))
+    thread::Builder::new().name("neighbors".to_owned()).spawn(body).map_err(os_error)?;
+    receiver.await.unwrap_or_else(|_| {
+        Err(Error::Load("the neighbors thread exited without a result".to_owned()))
+    })
 }
 
-async fn ask_all(
+async fn send_requests(
     endpoints: &[String],
     count: usize,
     kinds: &[Kind],
     length: Duration,
 ) -> Result<Tallies, Error> {
     let end = clock::now() + length;
-    let mut asking = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for (number, neighbor) in Neighbor::connect(endpoints, count).await?.into_iter().enumerate() {
         // Splits are permanent, so only one neighbor sends them.
         let is_wanted = |kind: &&Kind| number == 0 || **kind != Kind::SplitRegion;
@@ -248,17 +254,18 @@ async fn ask_all(
         // Start each neighbor with a different kind, so that all kinds are always in flight.
         let first = number % kinds.len().max(1);
         kinds.rotate_left(first);
-        asking.spawn_local(async move {
+        tasks.spawn_local(async move {
             let mut tallies = Tallies::new();
             while clock::now() < end
                 && let Some(kind) = kinds.pop_front()
             {
-                let asked = tokio::time::timeout(PATIENCE, neighbor.ask(kind, Size::Whole)).await;
-                let asked = asked.unwrap_or(Err(OpError::Unanswered));
-                if asked.is_err() {
-                    tokio::time::sleep(PAUSE).await;
+                let result =
+                    tokio::time::timeout(REQUEST_TIMEOUT, neighbor.send(kind, Size::Max)).await;
+                let result = result.unwrap_or(Err(OpError::Unanswered));
+                if result.is_err() {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
-                tallies.entry(kind.name()).or_default().count(asked);
+                tallies.entry(kind.name()).or_default().count(result);
                 if kind != Kind::SplitRegion {
                     kinds.push_back(kind);
                 }
@@ -267,7 +274,7 @@ async fn ask_all(
         });
     }
     let mut all = Tallies::new();
-    while let Some(tallies) = asking.join_next().await {
+    while let Some(tallies) = tasks.join_next().await {
         for (kind, tally) in tallies.map_err(|error| Error::Load(error.to_string()))? {
             all.entry(kind).or_default().add(tally);
         }
@@ -276,8 +283,8 @@ async fn ask_all(
 }
 
 impl Tally {
-    fn count(&mut self, asked: Result<Duration, OpError>) {
-        match asked {
+    fn count(&mut self, result: Result<Duration, OpError>) {
+        match result {
             Ok(took) => {
                 self.answered += 1;
                 self.slowest_s = self.slowest_s.max(took.as_secs_f64());
@@ -319,15 +326,15 @@ impl Growth {
 impl NeighborsReport {
     /// Returns the kind of request whose latency grows most with size, and its ratio.
     pub(crate) fn time_ratio(&self) -> (&'static str, f64) {
-        self.most(|growth| Some(growth.time_ratio))
+        self.max_ratio(|growth| Some(growth.time_ratio))
     }
 
     /// Returns the kind of request whose memory usage grows most with size, and its ratio.
     pub(crate) fn memory_ratio(&self) -> (&'static str, f64) {
-        self.most(|growth| growth.memory_ratio)
+        self.max_ratio(|growth| growth.memory_ratio)
     }
 
-    fn most(&self, ratio: impl Fn(&Growth) -> Option<f64>) -> (&'static str, f64) {
+    fn max_ratio(&self, ratio: impl Fn(&Growth) -> Option<f64>) -> (&'static str, f64) {
         let ratios = self.growth.iter().map(|growth| (growth.kind.name(), ratio(growth)));
         let known = ratios.filter_map(|(kind, ratio)| Some((kind, ratio?)));
         known.max_by(|one, other| one.1.total_cmp(&other.1)).unwrap_or(("none", f64::NAN))
@@ -342,7 +349,9 @@ impl fmt::Display for NeighborsReport {
         let head = ("ms at 10%", "ms at max", "ratio", "MiB at 10%", "MiB at max");
         writeln!(
             f,
-            "latency and memory of a single request, at 10% of the maximum size and at the maximum\n{:<17} {:>10} {:>10} {:>6} {:>11} {:>11}",
+            "latency and memory of a single request, at 10% of the maximum size and at the \
+             maximum\n\
+             {:<17} {:>10} {:>10} {:>6} {:>11} {:>11}",
             "request kind", head.0, head.1, head.2, head.3, head.4
         )?;
         for growth in &self.growth {
@@ -384,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_can_be_measured_is_compared() {
+    fn growth_ratios_ignore_noise_and_unknown_values() {
         let of = |ms, mib: u64| (Duration::from_millis(ms), Some(mib << 20));
         let growth = Growth::new(Kind::RawScan, of(10, 20), of(120, 100));
         assert_eq!((growth.time_ratio, growth.memory_ratio), (12.0, Some(5.0)));
@@ -395,12 +404,12 @@ mod tests {
     }
 
     #[test]
-    fn tallies_keep_the_slowest_answer_and_the_first_refusal() {
+    fn tallies_keep_max_latency_and_first_error() {
         let mut tally = Tally::default();
         tally.count(Ok(Duration::from_secs(2)));
-        tally.count(Err(OpError::Refused("one".to_owned())));
+        tally.count(Err(OpError::Rejected("one".to_owned())));
         let mut all = Tally::default();
-        all.count(Err(OpError::Refused("first".to_owned())));
+        all.count(Err(OpError::Rejected("first".to_owned())));
         all.add(tally);
         assert_eq!((all.answered, all.refused, all.slowest_s), (1, 2, 2.0));
         assert_eq!(all.first_refusal.as_deref(), Some("rejected: first"));

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use coprocessor::{
-    Allowance, Result, Source, analyze,
+    Budget, Result, Source, analyze,
     codec::{datum::Datum, key, row::RowWriter},
     select,
 };
@@ -12,7 +12,7 @@ use types::{Bytes, KeyRange, key::prefix_end};
 
 use super::Target;
 use crate::{
-    analyze::{about_columns, about_index, column},
+    analyze::{column, columns_request, index_request},
     codec::hex,
     stored::{Pairs, Quota},
 };
@@ -40,17 +40,17 @@ fn table() -> Pairs {
 }
 
 /// A request handler: `select` or `analyze`.
-type Answers = fn(Bytes, &[KeyRange], &mut dyn Source, &mut dyn Allowance) -> Result<Vec<u8>>;
+type Handler = fn(Bytes, &[KeyRange], &mut dyn Source, &mut dyn Budget) -> Result<Vec<u8>>;
 
 /// Returns a fuzz target that runs requests over all keys with the given prefix.
-fn target(name: &'static str, seeds: Vec<Vec<u8>>, prefix: &[u8], answers: Answers) -> Target {
+fn target(name: &'static str, seeds: Vec<Vec<u8>>, prefix: &[u8], handler: Handler) -> Target {
     const QUOTA: usize = 1 << 20;
     let range = [KeyRange::new(prefix.to_vec(), prefix_end(prefix))];
     let pairs = RefCell::new(table());
     let read = move |request: &[u8]| {
         let request = Bytes::copy_from_slice(request);
-        let answer = answers(request, &range, &mut *pairs.borrow_mut(), &mut Quota(QUOTA));
-        assert!(answer.map_or(0, |answer| answer.len()) <= 2 * QUOTA);
+        let response = handler(request, &range, &mut *pairs.borrow_mut(), &mut Quota(QUOTA));
+        assert!(response.map_or(0, |response| response.len()) <= 2 * QUOTA);
     };
     Target { name, seeds, read: Box::new(read) }
 }
@@ -78,7 +78,7 @@ pub(super) fn targets() -> Vec<Target> {
         cmsketch_depth: Some(2),
         cmsketch_width: Some(8),
     };
-    let (columns, index) = (about_columns(columns).into(), about_index(index).into());
+    let (columns, index) = (columns_request(columns).into(), index_request(index).into());
     vec![
         target("table scan plans", plans(records), records, select),
         target("index scan plans", plans(&entries), &entries, select),

@@ -41,7 +41,7 @@ pub(crate) const TRUNCATED: i32 = 1292;
 
 /// The reason why the oracle cannot produce a result.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Trouble {
+pub(crate) enum Failure {
     /// A MySQL error with this code.
     Value(i32),
     /// A key that the plan must read is locked.
@@ -49,7 +49,7 @@ pub(crate) enum Trouble {
     /// The plan is invalid.
     Invalid(String),
     /// The result is implementation-defined, for the given reason.
-    Undecided(&'static str),
+    Unspecified(&'static str),
 }
 
 /// The side effects of evaluation.
@@ -58,7 +58,7 @@ pub(crate) struct Notes {
     /// The number of required warnings per error code.
     pub(crate) warnings: BTreeMap<i32, usize>,
     /// The number of additional, optional warnings per error code.
-    pub(crate) more: BTreeMap<i32, usize>,
+    pub(crate) optional_warnings: BTreeMap<i32, usize>,
     /// The functions that were evaluated successfully, for coverage checks.
     pub(crate) seen: BTreeSet<Sig>,
 }
@@ -72,19 +72,19 @@ pub(crate) struct Eval<'a> {
     pub(crate) optional: bool,
 }
 
-type Result<T> = std::result::Result<T, Trouble>;
+type Result<T> = std::result::Result<T, Failure>;
 
 /// The operand type of a function. Most functions have one signature each for integers, floats and
 /// strings.
 #[derive(Clone, Copy, PartialEq)]
-enum Of {
+enum ArgType {
     Int,
     Real,
     Text,
 }
 
-fn invalid(what: impl Into<String>) -> Trouble {
-    Trouble::Invalid(what.into())
+fn invalid(message: impl Into<String>) -> Failure {
+    Failure::Invalid(message.into())
 }
 
 /// Validates an expression's argument counts and column references, independently of any rows.
@@ -125,12 +125,14 @@ impl Eval<'_> {
 
     /// Evaluates an expression and converts the result to a float.
     pub(crate) fn real(&mut self, expr: &Expr, row: &[Value]) -> Result<Value> {
-        self.read(Of::Real, expr, row)
+        self.read(ArgType::Real, expr, row)
     }
 
     pub(crate) fn value(&mut self, expr: &Expr, row: &[Value]) -> Result<Value> {
         let val = expr.val();
-        let eight = || <[u8; 8]>::try_from(val).map_err(|_| invalid("numeric constant is not 8 bytes long"));
+        let eight = || {
+            <[u8; 8]>::try_from(val).map_err(|_| invalid("numeric constant is not 8 bytes long"))
+        };
         Ok(match expr.tp() {
             ExprType::Null => Value::Null,
             ExprType::Int64 => Value::Int((i64::from_be_bytes(eight()?) ^ i64::MIN).into()),
@@ -153,35 +155,41 @@ impl Eval<'_> {
         let is_unsigned = |expr: &Expr| kind_of(expr) == Some(Kind::Uint);
         match expr.sig() {
             sig if (100..160).contains(&(sig as i32)) => {
-                let of = match sig as i32 % 10 {
-                    0 => Of::Int,
-                    1 => Of::Real,
-                    3 => Of::Text,
+                let arg_type = match sig as i32 % 10 {
+                    0 => ArgType::Int,
+                    1 => ArgType::Real,
+                    3 => ArgType::Text,
                     _ => return Err(invalid(format!("{sig:?} is not pushed down"))),
                 };
                 let is_true = COMPARISONS[sig as usize / 10 - 10];
-                let both = self.both(of, args, row)?;
+                let both = self.both(arg_type, args, row)?;
                 Ok(both.map_or(Value::Null, |(a, b)| truth(is_true(a.order(&b)))))
             }
             Sig::Strcmp => {
-                let both = self.both(Of::Text, args, row)?;
+                let both = self.both(ArgType::Text, args, row)?;
                 Ok(both.map_or(Value::Null, |(a, b)| Value::Int(a.order(&b) as i128)))
             }
             sig @ (Sig::PlusInt | Sig::MinusInt | Sig::MultiplyInt | Sig::MultiplyIntUnsigned) => {
                 let unsigned = args.iter().any(is_unsigned);
-                let Some((a, b)) = self.both(Of::Int, args, row)? else { return Ok(Value::Null) };
-                let (Value::Int(a), Value::Int(b)) = (a, b) else { unreachable!("operands must be Int") };
+                let Some((a, b)) = self.both(ArgType::Int, args, row)? else {
+                    return Ok(Value::Null);
+                };
+                let (Value::Int(a), Value::Int(b)) = (a, b) else {
+                    unreachable!("operands must be Int")
+                };
                 let result = match sig {
                     Sig::PlusInt => a.checked_add(b),
                     Sig::MinusInt => a.checked_sub(b),
                     _ => a.checked_mul(b),
                 };
                 let kind = if unsigned { Kind::Uint } else { Kind::Int };
-                let result = result.filter(|&result| kind.has(result));
-                result.map(Value::Int).ok_or(Trouble::Value(OUT_OF_RANGE))
+                let result = result.filter(|&result| kind.can_hold(result));
+                result.map(Value::Int).ok_or(Failure::Value(OUT_OF_RANGE))
             }
             sig @ (Sig::PlusReal | Sig::MinusReal | Sig::MultiplyReal | Sig::DivideReal) => {
-                let Some((a, b)) = self.both(Of::Real, args, row)? else { return Ok(Value::Null) };
+                let Some((a, b)) = self.both(ArgType::Real, args, row)? else {
+                    return Ok(Value::Null);
+                };
                 let (Value::Real(a), Value::Real(b)) = (a, b) else {
                     unreachable!("operands must be Real")
                 };
@@ -199,32 +207,32 @@ impl Eval<'_> {
             Sig::LogicalAnd => self.logical(args, row, false),
             Sig::LogicalOr => self.logical(args, row, true),
             Sig::UnaryNotInt => Ok(self.truth(&args[0], row)?.map_or(Value::Null, |is| truth(!is))),
-            Sig::UnaryNotReal => Ok(match self.read(Of::Real, &args[0], row)? {
+            Sig::UnaryNotReal => Ok(match self.read(ArgType::Real, &args[0], row)? {
                 Value::Null => Value::Null,
                 value => truth(value == Value::Real(0.0)),
             }),
-            Sig::UnaryMinusInt => match self.read(Of::Int, &args[0], row)? {
-                Value::Int(int) if !Kind::Int.has(-int) => Err(Trouble::Value(OUT_OF_RANGE)),
+            Sig::UnaryMinusInt => match self.read(ArgType::Int, &args[0], row)? {
+                Value::Int(int) if !Kind::Int.can_hold(-int) => Err(Failure::Value(OUT_OF_RANGE)),
                 Value::Int(int) => Ok(Value::Int(-int)),
                 value => Ok(value),
             },
-            Sig::UnaryMinusReal => match self.read(Of::Real, &args[0], row)? {
+            Sig::UnaryMinusReal => match self.read(ArgType::Real, &args[0], row)? {
                 Value::Real(real) => Ok(Value::Real(-real)),
                 value => Ok(value),
             },
             Sig::IntIsNull | Sig::RealIsNull | Sig::StringIsNull => {
                 Ok(truth(self.value(&args[0], row)? == Value::Null))
             }
-            Sig::InInt => self.is_in(Of::Int, args, row),
-            Sig::InReal => self.is_in(Of::Real, args, row),
-            Sig::InString => self.is_in(Of::Text, args, row),
-            Sig::IfNullInt => self.if_null(Of::Int, expr, args, row),
-            Sig::IfNullReal => self.if_null(Of::Real, expr, args, row),
-            Sig::IfNullString => self.if_null(Of::Text, expr, args, row),
-            Sig::IfInt => self.choose(Of::Int, expr, args, row),
-            Sig::IfReal => self.choose(Of::Real, expr, args, row),
-            Sig::IfString => self.choose(Of::Text, expr, args, row),
-            Sig::Length => Ok(match self.read(Of::Text, &args[0], row)? {
+            Sig::InInt => self.is_in(ArgType::Int, args, row),
+            Sig::InReal => self.is_in(ArgType::Real, args, row),
+            Sig::InString => self.is_in(ArgType::Text, args, row),
+            Sig::IfNullInt => self.if_null(ArgType::Int, expr, args, row),
+            Sig::IfNullReal => self.if_null(ArgType::Real, expr, args, row),
+            Sig::IfNullString => self.if_null(ArgType::Text, expr, args, row),
+            Sig::IfInt => self.choose(ArgType::Int, expr, args, row),
+            Sig::IfReal => self.choose(ArgType::Real, expr, args, row),
+            Sig::IfString => self.choose(ArgType::Text, expr, args, row),
+            Sig::Length => Ok(match self.read(ArgType::Text, &args[0], row)? {
                 Value::Text(text) => Value::Int(text.len() as i128),
                 value => value,
             }),
@@ -234,13 +242,18 @@ impl Eval<'_> {
 
     /// Evaluates two arguments, returning `None` if either is NULL. An implementation may skip the
     /// second if the first is NULL.
-    fn both(&mut self, of: Of, args: &[Expr], row: &[Value]) -> Result<Option<(Value, Value)>> {
-        let first = self.read(of, &args[0], row)?;
+    fn both(
+        &mut self,
+        arg_type: ArgType,
+        args: &[Expr],
+        row: &[Value],
+    ) -> Result<Option<(Value, Value)>> {
+        let first = self.read(arg_type, &args[0], row)?;
         if first == Value::Null {
-            self.perhaps(of, &args[1..], row)?;
+            self.eval_optional(arg_type, &args[1..], row)?;
             return Ok(None);
         }
-        let second = self.read(of, &args[1], row)?;
+        let second = self.read(arg_type, &args[1], row)?;
         Ok((second != Value::Null).then_some((first, second)))
     }
 
@@ -258,16 +271,16 @@ impl Eval<'_> {
         })
     }
 
-    fn is_in(&mut self, of: Of, args: &[Expr], row: &[Value]) -> Result<Value> {
-        let probe = self.read(of, &args[0], row)?;
+    fn is_in(&mut self, arg_type: ArgType, args: &[Expr], row: &[Value]) -> Result<Value> {
+        let probe = self.read(arg_type, &args[0], row)?;
         if probe == Value::Null {
-            return self.perhaps(of, &args[1..], row).map(|()| Value::Null);
+            return self.eval_optional(arg_type, &args[1..], row).map(|()| Value::Null);
         }
         let mut otherwise = truth(false);
         for (at, arg) in args.iter().enumerate().skip(1) {
-            let value = self.read(of, arg, row)?;
+            let value = self.read(arg_type, arg, row)?;
             if value == probe {
-                return self.perhaps(of, &args[at + 1..], row).map(|()| truth(true));
+                return self.eval_optional(arg_type, &args[at + 1..], row).map(|()| truth(true));
             }
             if value == Value::Null {
                 otherwise = Value::Null;
@@ -276,61 +289,81 @@ impl Eval<'_> {
         Ok(otherwise)
     }
 
-    fn if_null(&mut self, of: Of, expr: &Expr, args: &[Expr], row: &[Value]) -> Result<Value> {
-        match self.read(of, &args[0], row)? {
-            Value::Null => self.read(of, &args[1], row).and_then(|value| declared(expr, value)),
+    fn if_null(
+        &mut self,
+        arg_type: ArgType,
+        expr: &Expr,
+        args: &[Expr],
+        row: &[Value],
+    ) -> Result<Value> {
+        match self.read(arg_type, &args[0], row)? {
+            Value::Null => {
+                self.read(arg_type, &args[1], row).and_then(|value| declared(expr, value))
+            }
             value => declared(expr, value),
         }
     }
 
-    fn choose(&mut self, of: Of, expr: &Expr, args: &[Expr], row: &[Value]) -> Result<Value> {
+    fn choose(
+        &mut self,
+        arg_type: ArgType,
+        expr: &Expr,
+        args: &[Expr],
+        row: &[Value],
+    ) -> Result<Value> {
         let value = if self.truth(&args[0], row)? == Some(true) {
-            self.read(of, &args[1], row)?
+            self.read(arg_type, &args[1], row)?
         } else {
             // MySQL skips the THEN branch here, but TinySQL evaluates it.
-            self.perhaps(of, &args[1..2], row)?;
-            self.read(of, &args[2], row)?
+            self.eval_optional(arg_type, &args[1..2], row)?;
+            self.read(arg_type, &args[2], row)?
         };
         declared(expr, value)
     }
 
     /// Evaluates arguments that an implementation may skip. Their warnings are optional.
-    fn perhaps(&mut self, of: Of, exprs: &[Expr], row: &[Value]) -> Result<()> {
+    fn eval_optional(&mut self, arg_type: ArgType, exprs: &[Expr], row: &[Value]) -> Result<()> {
         let before = std::mem::replace(&mut self.optional, true);
-        let result = exprs.iter().try_for_each(|expr| self.read(of, expr, row).map(drop));
+        let result = exprs.iter().try_for_each(|expr| self.read(arg_type, expr, row).map(drop));
         self.optional = before;
-        result.map_err(|trouble| match trouble {
-            Trouble::Value(_) => Trouble::Undecided("error in an operand that may be skipped"),
+        result.map_err(|failure| match failure {
+            Failure::Value(_) => Failure::Unspecified("error in an operand that may be skipped"),
             other => other,
         })
     }
 
     fn warn(&mut self, code: i32) {
-        let warnings = if self.optional { &mut self.notes.more } else { &mut self.notes.warnings };
+        let warnings = if self.optional {
+            &mut self.notes.optional_warnings
+        } else {
+            &mut self.notes.warnings
+        };
         *warnings.entry(code).or_default() += 1;
     }
 
     /// Evaluates an argument and converts it to the function's operand type. TinySQL inserts no
     /// casts, so the evaluator must convert.
-    fn read(&mut self, of: Of, expr: &Expr, row: &[Value]) -> Result<Value> {
-        match (of, self.value(expr, row)?) {
+    fn read(&mut self, arg_type: ArgType, expr: &Expr, row: &[Value]) -> Result<Value> {
+        match (arg_type, self.value(expr, row)?) {
             (_, Value::Null) => Ok(Value::Null),
-            (Of::Int, value @ Value::Int(_)) => Ok(value),
-            (Of::Real, value @ Value::Real(_)) => Ok(value),
-            (Of::Text, value @ Value::Text(_)) => Ok(value),
-            (Of::Real, Value::Int(int)) => Ok(Value::Real(int as f64)),
-            (Of::Real, Value::Text(text)) => {
+            (ArgType::Int, value @ Value::Int(_)) => Ok(value),
+            (ArgType::Real, value @ Value::Real(_)) => Ok(value),
+            (ArgType::Text, value @ Value::Text(_)) => Ok(value),
+            (ArgType::Real, Value::Int(int)) => Ok(Value::Real(int as f64)),
+            (ArgType::Real, Value::Text(text)) => {
                 let number = self.number(expr, &text)?;
                 let real: f64 = number.parse().expect("numeric prefix must parse");
                 Ok(Value::Real(real.clamp(f64::MIN, f64::MAX)))
             }
-            (Of::Int, Value::Text(text)) => {
+            (ArgType::Int, Value::Text(text)) => {
                 let number = self.number(expr, &text)?;
-                let int = number.parse().ok().filter(|&int| Kind::Int.has(int));
-                int.map(Value::Int).ok_or(Trouble::Undecided("string to integer conversion"))
+                let int = number.parse().ok().filter(|&int| Kind::Int.can_hold(int));
+                int.map(Value::Int).ok_or(Failure::Unspecified("string to integer conversion"))
             }
-            (Of::Int, Value::Real(_)) => Err(Trouble::Undecided("float to integer conversion")),
-            (Of::Text, _) => Err(Trouble::Undecided("number to string conversion")),
+            (ArgType::Int, Value::Real(_)) => {
+                Err(Failure::Unspecified("float to integer conversion"))
+            }
+            (ArgType::Text, _) => Err(Failure::Unspecified("number to string conversion")),
         }
     }
 
@@ -349,7 +382,7 @@ impl Eval<'_> {
         match real.abs() {
             0.0 => Ok(Some(false)),
             1.0..1e18 => Ok(Some(true)),
-            _ => Err(Trouble::Undecided("truth value of a fractional or huge float")),
+            _ => Err(Failure::Unspecified("truth value of a fractional or huge float")),
         }
     }
 
@@ -369,10 +402,10 @@ impl Eval<'_> {
     fn number(&mut self, expr: &Expr, text: &[u8]) -> Result<String> {
         let text = String::from_utf8_lossy(text).trim().to_owned();
         let number = &text[..number_len(text.as_bytes())];
-        let giant = number.parse::<f64>().is_ok_and(f64::is_infinite);
-        if (number.len() < text.len() || giant) && self.flags & 1 == 0 {
+        let overflows = number.parse::<f64>().is_ok_and(f64::is_infinite);
+        if (number.len() < text.len() || overflows) && self.flags & 1 == 0 {
             if self.flags & 2 == 0 {
-                return Err(Trouble::Value(TRUNCATED));
+                return Err(Failure::Value(TRUNCATED));
             }
             // A constant may be converted once or once per row, so its warnings are optional.
             let before = self.optional;
@@ -412,15 +445,15 @@ fn truth(is: bool) -> Value {
 }
 
 fn finite(real: f64) -> Result<Value> {
-    if real.is_finite() { Ok(Value::Real(real)) } else { Err(Trouble::Value(OUT_OF_RANGE)) }
+    if real.is_finite() { Ok(Value::Real(real)) } else { Err(Failure::Value(OUT_OF_RANGE)) }
 }
 
 /// Checks that the result of IF or IFNULL fits its declared type. It may not if the branches differ
 /// in signedness.
 fn declared(expr: &Expr, value: Value) -> Result<Value> {
     match (&value, kind_of(expr)) {
-        (Value::Int(int), Some(kind)) if !kind.has(*int) => {
-            Err(Trouble::Undecided("integer out of range for its declared type"))
+        (Value::Int(int), Some(kind)) if !kind.can_hold(*int) => {
+            Err(Failure::Unspecified("integer out of range for its declared type"))
         }
         _ => Ok(value),
     }

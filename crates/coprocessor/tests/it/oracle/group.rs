@@ -3,7 +3,7 @@
 use proto::tipb::{Aggregation, Expr, ExprType};
 
 use super::{
-    Trouble,
+    Failure,
     eval::{Eval, OUT_OF_RANGE},
     invalid, kind_or_invalid,
     value::{Kind, Value},
@@ -13,7 +13,7 @@ use super::{
 pub(super) type Arguments = Vec<Vec<Value>>;
 
 /// Returns the types of an aggregation's output columns.
-pub(super) fn kinds(aggregation: &Aggregation) -> Result<Vec<Kind>, Trouble> {
+pub(super) fn kinds(aggregation: &Aggregation) -> Result<Vec<Kind>, Failure> {
     let mut kinds = Vec::new();
     for function in &aggregation.agg_func {
         if function.children.len() != 1 && function.tp() != ExprType::Count {
@@ -38,7 +38,7 @@ pub(super) fn arguments(
     eval: &mut Eval<'_>,
     function: &Expr,
     row: &[Value],
-) -> Result<Vec<Value>, Trouble> {
+) -> Result<Vec<Value>, Failure> {
     let is_sum = matches!(function.tp(), ExprType::Sum | ExprType::Avg);
     if is_sum && kind_or_invalid(function)? == Kind::Real {
         return Ok(vec![eval.real(&function.children[0], row)?]);
@@ -51,20 +51,20 @@ pub(super) fn fold(
     function: &Expr,
     rows: &[&[Value]],
     ordered: bool,
-) -> Result<Vec<Value>, Trouble> {
-    let there: Vec<_> = rows.iter().filter(|row| !row.contains(&Value::Null)).collect();
-    let count = Value::Int(there.len() as i128);
+) -> Result<Vec<Value>, Failure> {
+    let non_null: Vec<_> = rows.iter().filter(|row| !row.contains(&Value::Null)).collect();
+    let count = Value::Int(non_null.len() as i128);
     if function.tp() == ExprType::Count {
         return Ok(vec![count]);
     }
-    let values = there.into_iter().map(|row| &row[0]);
+    let values = non_null.into_iter().map(|row| &row[0]);
     let found = match function.tp() {
         ExprType::Sum => sum(&values.collect::<Vec<_>>(), ordered)?,
         ExprType::Avg => return Ok(vec![count, sum(&values.collect::<Vec<_>>(), ordered)?]),
         ExprType::Min => values.min_by(|a, b| a.order(b)).cloned().unwrap_or(Value::Null),
         ExprType::Max => values.max_by(|a, b| a.order(b)).cloned().unwrap_or(Value::Null),
         ExprType::First if !ordered && rows.iter().any(|row| row[0] != rows[0][0]) => {
-            return Err(Trouble::Undecided("FIRST over unordered rows"));
+            return Err(Failure::Unspecified("FIRST over unordered rows"));
         }
         ExprType::First => rows[0][0].clone(),
         other => return Err(invalid(format!("unsupported aggregate function {other:?}"))),
@@ -72,28 +72,28 @@ pub(super) fn fold(
     Ok(vec![found])
 }
 
-fn sum(values: &[&Value], ordered: bool) -> Result<Value, Trouble> {
+fn sum(values: &[&Value], ordered: bool) -> Result<Value, Failure> {
     let mut sum = Value::Null;
     let mut was_too_large = false;
     for value in values {
         sum = match (sum, value) {
             // An integer sum is signed, even for unsigned input.
-            (_, Value::Int(int)) if !Kind::Int.has(*int) => {
-                return Err(Trouble::Value(OUT_OF_RANGE));
+            (_, Value::Int(int)) if !Kind::Int.can_hold(*int) => {
+                return Err(Failure::Value(OUT_OF_RANGE));
             }
             (Value::Int(sum), Value::Int(int)) => Value::Int(sum + int),
             (Value::Real(sum), Value::Real(real)) => Value::Real(sum + real),
             (_, value) => (*value).clone(),
         };
-        was_too_large |= matches!(sum, Value::Int(sum) if !Kind::Int.has(sum));
+        was_too_large |= matches!(sum, Value::Int(sum) if !Kind::Int.can_hold(sum));
     }
     match sum {
-        Value::Int(sum) if !Kind::Int.has(sum) => Err(Trouble::Value(OUT_OF_RANGE)),
-        Value::Int(_) if was_too_large => Err(Trouble::Undecided("intermediate sum overflows")),
-        Value::Real(sum) if !sum.is_finite() => Err(Trouble::Undecided("float sum is infinite")),
+        Value::Int(sum) if !Kind::Int.can_hold(sum) => Err(Failure::Value(OUT_OF_RANGE)),
+        Value::Int(_) if was_too_large => Err(Failure::Unspecified("intermediate sum overflows")),
+        Value::Real(sum) if !sum.is_finite() => Err(Failure::Unspecified("float sum is infinite")),
         // For unordered rows, the sum is deterministic only if no addition rounds.
-        Value::Real(_) if !ordered && !values.iter().all(|value| is_short(value)) => {
-            Err(Trouble::Undecided("float sum over unordered rows"))
+        Value::Real(_) if !ordered && !values.iter().all(|value| sums_exactly(value)) => {
+            Err(Failure::Unspecified("float sum over unordered rows"))
         }
         sum => Ok(sum),
     }
@@ -101,6 +101,6 @@ fn sum(values: &[&Value], ordered: bool) -> Result<Value, Trouble> {
 
 /// Returns whether a float has few enough significant bits that thousands of such values sum
 /// exactly.
-fn is_short(value: &Value) -> bool {
+fn sums_exactly(value: &Value) -> bool {
     matches!(value, Value::Real(real) if (real * 1024.0).fract() == 0.0 && real.abs() < 1e9)
 }

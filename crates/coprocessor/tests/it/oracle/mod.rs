@@ -6,9 +6,9 @@
 //! come in any order ([`Tie`]), some warnings are optional ([`Notes`]), and behaviour that neither
 //! document defines is [`Failure::Unspecified`].
 
-pub(crate) mod answer;
 pub(crate) mod eval;
 mod group;
+pub(crate) mod outcome;
 pub(crate) mod plan;
 pub(crate) mod table;
 pub(crate) mod value;
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, HashMap};
 use proto::tipb::{Aggregation, ColumnInfo, DagRequest, ExecType, Executor, Expr, TopN};
 use types::KeyRange;
 
-use eval::{Eval, Notes, Trouble};
+use eval::{Eval, Failure, Notes};
 use plan::kind_of;
 use table::{Entry, handle_value};
 use value::{Kind, Value};
@@ -38,12 +38,12 @@ pub(crate) struct Expected {
     kinds: Vec<Kind>,
     ties: Vec<Tie>,
     /// The reason why execution stops after the rows in `ties`, if any.
-    pub(crate) trouble: Option<Trouble>,
+    pub(crate) failure: Option<Failure>,
     /// Whether the requested ranges contain a lock.
     has_lock: bool,
     /// Whether a limit ends the plan early. If so, the warnings depend on read-ahead and are not
     /// checked.
-    is_cut: bool,
+    ends_early: bool,
     pub(crate) notes: Notes,
 }
 
@@ -58,9 +58,9 @@ pub(crate) fn expect(
     let mut expected = Expected {
         kinds: Vec::new(),
         ties: Vec::new(),
-        trouble: None,
+        failure: None,
         has_lock: false,
-        is_cut: false,
+        ends_early: false,
         notes: Notes::default(),
     };
     let chain = plan.executors.split_first();
@@ -69,22 +69,22 @@ pub(crate) fn expect(
         rest.iter().try_for_each(|executor| expected.run(executor, plan.flags()))?;
         expected.output(&plan.output_offsets)
     });
-    if let Err(trouble) = outcome {
-        let wants_nothing = |executor: &Executor| {
+    if let Err(failure) = outcome {
+        let has_zero_limit = |executor: &Executor| {
             let limit = executor.limit.as_ref().map(|limit| limit.limit());
             limit.or_else(|| executor.top_n.as_ref().map(|top_n| top_n.limit())) == Some(0)
         };
-        let is_valid = !matches!(trouble, Trouble::Invalid(_));
-        expected.trouble = Some(match plan.executors.iter().any(wants_nothing) && is_valid {
-            true => Trouble::Undecided("error in a plan with LIMIT 0"),
-            false => trouble,
+        let is_valid = !matches!(failure, Failure::Invalid(_));
+        expected.failure = Some(match plan.executors.iter().any(has_zero_limit) && is_valid {
+            true => Failure::Unspecified("error in a plan with LIMIT 0"),
+            false => failure,
         });
     }
     expected
 }
 
-fn invalid(what: impl Into<String>) -> Trouble {
-    Trouble::Invalid(what.into())
+fn invalid(message: impl Into<String>) -> Failure {
+    Failure::Invalid(message.into())
 }
 
 impl Expected {
@@ -94,7 +94,7 @@ impl Expected {
         ranges: &[KeyRange],
         entries: &[Entry],
         locked: &[Vec<u8>],
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), Failure> {
         let (columns, desc): (&[ColumnInfo], bool) = match (&executor.tbl_scan, &executor.idx_scan)
         {
             (Some(scan), None) => (&scan.columns, scan.desc()),
@@ -125,10 +125,10 @@ impl Expected {
             }
             self.has_lock |= !locks.is_empty();
             for entry in inside {
-                let is_behind = |lock: &&Vec<u8>| {
+                let is_past_lock = |lock: &&Vec<u8>| {
                     if desc { entry.key <= **lock } else { **lock <= entry.key }
                 };
-                if self.trouble.is_some() || locks.first().is_some_and(is_behind) {
+                if self.failure.is_some() || locks.first().is_some_and(is_past_lock) {
                     break;
                 }
                 let cell = |(at, column): (usize, &ColumnInfo)| {
@@ -146,13 +146,13 @@ impl Expected {
                 self.ties.push(Tie { rows: vec![row], take: 1 });
             }
             if !locks.is_empty() {
-                self.trouble.get_or_insert(Trouble::Locked);
+                self.failure.get_or_insert(Failure::Locked);
             }
         }
         Ok(())
     }
 
-    fn run(&mut self, executor: &Executor, flags: u64) -> Result<(), Trouble> {
+    fn run(&mut self, executor: &Executor, flags: u64) -> Result<(), Failure> {
         let missing = || invalid("executor is missing its message");
         match executor.tp() {
             ExecType::TypeSelection => {
@@ -179,30 +179,30 @@ impl Expected {
 
     /// Applies `transform` to each row, dropping the row if it returns `None`. Stops at the first
     /// row that fails.
-    fn change(
+    fn transform(
         &mut self,
         flags: u64,
-        mut change: impl FnMut(&mut Eval<'_>, Cells) -> Result<Option<Cells>, Trouble>,
-    ) -> Result<(), Trouble> {
+        mut change: impl FnMut(&mut Eval<'_>, Cells) -> Result<Option<Cells>, Failure>,
+    ) -> Result<(), Failure> {
         let mut eval = Eval { kinds: &self.kinds, flags, notes: &mut self.notes, optional: false };
         let mut ties = Vec::new();
         for tie in std::mem::take(&mut self.ties) {
-            let (had, mut rows) = (tie.rows.len(), Vec::new());
+            let (input_len, mut rows) = (tie.rows.len(), Vec::new());
             for row in tie.rows {
                 match change(&mut eval, row) {
                     Ok(row) => rows.extend(row),
-                    Err(_) if 1 < had => {
-                        return Err(Trouble::Undecided("error in a tied row"));
+                    Err(_) if 1 < input_len => {
+                        return Err(Failure::Unspecified("error in a tied row"));
                     }
-                    Err(trouble) => {
+                    Err(failure) => {
                         self.ties = ties;
-                        self.trouble = Some(trouble);
+                        self.failure = Some(failure);
                         return Ok(());
                     }
                 }
             }
-            if tie.take < had && rows.len() < had {
-                return Err(Trouble::Undecided("filter after a limit that splits tied rows"));
+            if tie.take < input_len && rows.len() < input_len {
+                return Err(Failure::Unspecified("filter after a limit that splits tied rows"));
             }
             let take = tie.take.min(rows.len());
             ties.push(Tie { rows, take });
@@ -211,9 +211,9 @@ impl Expected {
         Ok(())
     }
 
-    fn select(&mut self, conditions: &[Expr], flags: u64) -> Result<(), Trouble> {
+    fn select(&mut self, conditions: &[Expr], flags: u64) -> Result<(), Failure> {
         conditions.iter().try_for_each(|condition| eval::check(condition, &self.kinds))?;
-        self.change(flags, |eval, row| {
+        self.transform(flags, |eval, row| {
             let mut passes = true;
             for condition in conditions {
                 // After a NULL condition, an implementation may skip the remaining conditions.
@@ -221,8 +221,10 @@ impl Expected {
                 match eval.passes(condition, &row) {
                     Ok(Some(false)) => return Ok(None),
                     Ok(is) => passes &= is.is_some(),
-                    Err(_) if !passes => return Err(Trouble::Undecided("error after a NULL condition")),
-                    Err(trouble) => return Err(trouble),
+                    Err(_) if !passes => {
+                        return Err(Failure::Unspecified("error after a NULL condition"));
+                    }
+                    Err(failure) => return Err(failure),
                 }
             }
             eval.optional = false;
@@ -230,9 +232,9 @@ impl Expected {
         })
     }
 
-    fn project(&mut self, exprs: &[Expr], flags: u64) -> Result<(), Trouble> {
+    fn project(&mut self, exprs: &[Expr], flags: u64) -> Result<(), Failure> {
         exprs.iter().try_for_each(|expr| eval::check(expr, &self.kinds))?;
-        self.change(flags, |eval, row| eval.values(exprs, &row).map(Some))?;
+        self.transform(flags, |eval, row| eval.values(exprs, &row).map(Some))?;
         self.kinds = exprs.iter().map(kind_or_invalid).collect::<Result<_, _>>()?;
         Ok(())
     }
@@ -242,8 +244,8 @@ impl Expected {
         let before: usize = self.ties.iter().map(|tie| tie.take).sum();
         if left <= before {
             // The limit is reached first, so a later failure never occurs.
-            self.trouble = None;
-            self.is_cut = true;
+            self.failure = None;
+            self.ends_early = true;
         }
         for tie in &mut self.ties {
             tie.take = tie.take.min(left);
@@ -254,25 +256,27 @@ impl Expected {
 
     /// Takes all rows as the input of a blocking executor. Also returns whether their order is
     /// deterministic.
-    fn all(&mut self) -> Result<(Vec<Cells>, bool), Trouble> {
-        if let Some(trouble) = self.trouble.take() {
-            return Err(trouble);
+    fn take_all_rows(&mut self) -> Result<(Vec<Cells>, bool), Failure> {
+        if let Some(failure) = self.failure.take() {
+            return Err(failure);
         }
         if self.ties.iter().any(|tie| tie.take < tie.rows.len()) {
-            return Err(Trouble::Undecided("blocking executor after a limit that splits tied rows"));
+            return Err(Failure::Unspecified(
+                "blocking executor after a limit that splits tied rows",
+            ));
         }
         let ordered = self.ties.iter().all(|tie| tie.rows.len() == 1);
         let ties = std::mem::take(&mut self.ties);
         Ok((ties.into_iter().flat_map(|tie| tie.rows).collect(), ordered))
     }
 
-    fn top_n(&mut self, top_n: &TopN, flags: u64) -> Result<(), Trouble> {
+    fn top_n(&mut self, top_n: &TopN, flags: u64) -> Result<(), Failure> {
         let exprs: Vec<Expr> = top_n.order_by.iter().filter_map(|by| by.expr.clone()).collect();
         exprs.iter().try_for_each(|expr| eval::check(expr, &self.kinds))?;
         if exprs.len() < top_n.order_by.len() {
             return Err(invalid("order-by item has no expression"));
         }
-        let (rows, _) = self.all()?;
+        let (rows, _) = self.take_all_rows()?;
         let mut eval = Eval { kinds: &self.kinds, flags, notes: &mut self.notes, optional: false };
         let mut keyed = Vec::new();
         for row in rows {
@@ -291,9 +295,9 @@ impl Expected {
             self.ties.push(Tie { rows, take: tied.len() });
         }
         // TopN consumes its whole input, so its limit does not end the plan early unless it is 0.
-        let is_cut = self.is_cut;
+        let ends_early = self.ends_early;
         self.limit(top_n.limit());
-        self.is_cut = is_cut || top_n.limit() == 0;
+        self.ends_early = ends_early || top_n.limit() == 0;
         Ok(())
     }
 
@@ -302,14 +306,14 @@ impl Expected {
         aggregation: &Aggregation,
         streamed: bool,
         flags: u64,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), Failure> {
         let functions = &aggregation.agg_func;
         for expr in functions.iter().flat_map(|function| &function.children) {
             eval::check(expr, &self.kinds)?;
         }
         aggregation.group_by.iter().try_for_each(|expr| eval::check(expr, &self.kinds))?;
         let kinds = group::kinds(aggregation)?;
-        let (rows, ordered) = self.all()?;
+        let (rows, ordered) = self.take_all_rows()?;
         let mut eval = Eval { kinds: &self.kinds, flags, notes: &mut self.notes, optional: false };
         let mut groups: Vec<(Cells, Vec<group::Arguments>)> = Vec::new();
         let mut known: HashMap<Vec<u8>, usize> = HashMap::new();
@@ -320,7 +324,7 @@ impl Expected {
             let arguments = arguments.collect::<Result<_, _>>()?;
             let at = *known.entry(identity(&key)).or_insert(groups.len());
             if streamed && at + 1 < groups.len() {
-                return Err(Trouble::Undecided("stream aggregation over unsorted input"));
+                return Err(Failure::Unspecified("stream aggregation over unsorted input"));
             }
             if at == groups.len() {
                 groups.push((key, Vec::new()));
@@ -347,7 +351,7 @@ impl Expected {
         Ok(())
     }
 
-    fn output(&mut self, offsets: &[u32]) -> Result<(), Trouble> {
+    fn output(&mut self, offsets: &[u32]) -> Result<(), Failure> {
         let offsets: Vec<_> = offsets.iter().map(|&at| at as usize).collect();
         if offsets.iter().any(|&at| self.kinds.len() <= at) {
             return Err(invalid("output offset is out of range"));
@@ -360,7 +364,7 @@ impl Expected {
     }
 }
 
-fn kind_or_invalid(expr: &Expr) -> Result<Kind, Trouble> {
+fn kind_or_invalid(expr: &Expr) -> Result<Kind, Failure> {
     kind_of(expr).ok_or_else(|| invalid("expression has no supported type"))
 }
 
@@ -372,28 +376,30 @@ fn identity(values: &[Value]) -> Vec<u8> {
 
 impl Expected {
     /// Returns whether the outcome is implementation-defined.
-    pub(crate) fn is_undecided(&self) -> bool {
-        matches!(self.trouble, Some(Trouble::Undecided(_)))
+    pub(crate) fn is_unspecified(&self) -> bool {
+        matches!(self.failure, Some(Failure::Unspecified(_)))
     }
 
     /// Checks an actual outcome against the expectation, and describes any mismatch.
-    pub(crate) fn judge(&self, outcome: &answer::Outcome) -> Result<(), String> {
-        use answer::Outcome;
-        match (&self.trouble, outcome) {
-            (Some(Trouble::Undecided(_)), _) => Ok(()),
+    pub(crate) fn check(&self, outcome: &outcome::Outcome) -> Result<(), String> {
+        use outcome::Outcome;
+        match (&self.failure, outcome) {
+            (Some(Failure::Unspecified(_)), _) => Ok(()),
             (_, Outcome::Locked) if self.has_lock => Ok(()),
             // A row before the lock may have raised an error first.
-            (Some(Trouble::Locked), Outcome::Fails { .. }) => Ok(()),
-            (Some(Trouble::Value(code)), Outcome::Fails { code: found, .. }) if code == found => {
+            (Some(Failure::Locked), Outcome::EvalError { .. }) => Ok(()),
+            (Some(Failure::Value(code)), Outcome::EvalError { code: found, .. })
+                if code == found =>
+            {
                 Ok(())
             }
-            (Some(Trouble::Invalid(_)), Outcome::Refused(_)) => Ok(()),
-            (None, Outcome::Answer(answer)) => {
-                self.compare_rows(&answer.rows)?;
-                self.compare_warnings(&answer.warnings)
+            (Some(Failure::Invalid(_)), Outcome::Rejected(_)) => Ok(()),
+            (None, Outcome::Rows(result)) => {
+                self.compare_rows(&result.rows)?;
+                self.compare_warnings(&result.warnings)
             }
             (None, other) => Err(format!("expected rows, got {}", other.brief())),
-            (Some(trouble), other) => Err(format!("expected {trouble:?}, got {}", other.brief())),
+            (Some(failure), other) => Err(format!("expected {failure:?}, got {}", other.brief())),
         }
     }
 
@@ -424,13 +430,15 @@ impl Expected {
     }
 
     fn compare_warnings(&self, warnings: &BTreeMap<i32, usize>) -> Result<(), String> {
-        let sure = &self.notes.warnings;
-        for code in sure.keys().chain(warnings.keys()) {
+        let required = &self.notes.warnings;
+        for code in required.keys().chain(warnings.keys()) {
             let of = |warnings: &BTreeMap<i32, usize>| warnings.get(code).copied().unwrap_or(0);
-            let (least, found) = (of(sure), of(warnings));
-            let most = least + of(&self.notes.more);
-            if !self.is_cut && !(least..=most).contains(&found) {
-                return Err(format!("expected {least} to {most} warnings with code {code}, got {found}"));
+            let (min, found) = (of(required), of(warnings));
+            let max = min + of(&self.notes.optional_warnings);
+            if !self.ends_early && !(min..=max).contains(&found) {
+                return Err(format!(
+                    "expected {min} to {max} warnings with code {code}, got {found}"
+                ));
             }
         }
         Ok(())

@@ -211,13 +211,13 @@ fn old_row(cells: &[(i64, Kind, Value)]) -> Vec<u8> {
 }
 
 fn new_row(cells: &[(i64, Kind, Value)], large: bool) -> Vec<u8> {
-    let (mut null, mut there): (Vec<_>, Vec<_>) =
+    let (mut null, mut non_null): (Vec<_>, Vec<_>) =
         cells.iter().partition(|(_, _, value)| *value == Value::Null);
     null.sort_by_key(|(id, ..)| *id);
-    there.sort_by_key(|(id, ..)| *id);
+    non_null.sort_by_key(|(id, ..)| *id);
     let mut data = Vec::new();
     let mut ends = Vec::new();
-    for (_, kind, value) in &there {
+    for (_, kind, value) in &non_null {
         match value {
             Value::Null => {}
             Value::Int(int) if *kind == Kind::Uint => shortest(*int as u64, 0, &mut data),
@@ -229,9 +229,9 @@ fn new_row(cells: &[(i64, Kind, Value)], large: bool) -> Vec<u8> {
     }
     let large = large || 65_535 < data.len() || cells.iter().any(|(id, ..)| 255 < *id);
     let mut out = vec![128, u8::from(large)];
-    out.extend((there.len() as u16).to_le_bytes());
+    out.extend((non_null.len() as u16).to_le_bytes());
     out.extend((null.len() as u16).to_le_bytes());
-    for (id, ..) in there.iter().chain(&null) {
+    for (id, ..) in non_null.iter().chain(&null) {
         out.extend(&(*id as u32).to_le_bytes()[..if large { 4 } else { 1 }]);
     }
     for end in ends {
@@ -244,7 +244,7 @@ fn new_row(cells: &[(i64, Kind, Value)], large: bool) -> Vec<u8> {
 /// Appends an integer in the smallest of 1, 2, 4 or 8 bytes that holds it. `sign` is 1 for signed
 /// integers and 0 for unsigned ones.
 fn shortest(int: u64, sign: u32, out: &mut Vec<u8>) {
-    let has = |bytes: &usize| {
+    let fits = |bytes: &usize| {
         let unused = 64 - 8 * *bytes as u32;
         let back = if sign == 1 {
             ((int << unused) as i64 >> unused) as u64
@@ -253,6 +253,6 @@ fn shortest(int: u64, sign: u32, out: &mut Vec<u8>) {
         };
         back == int
     };
-    let bytes = [1, 2, 4, 8].into_iter().find(has).expect("every integer must fit in 8 bytes");
+    let bytes = [1, 2, 4, 8].into_iter().find(fits).expect("every integer must fit in 8 bytes");
     out.extend(&int.to_le_bytes()[..bytes]);
 }

@@ -43,7 +43,7 @@ impl Kind {
     }
 
     /// Returns whether `int` is in range for this kind.
-    pub(crate) fn has(self, int: i128) -> bool {
+    pub(crate) fn can_hold(self, int: i128) -> bool {
         match self {
             Kind::Int => i64::try_from(int).is_ok(),
             Kind::Uint => u64::try_from(int).is_ok(),
@@ -61,7 +61,9 @@ impl Value {
     pub(crate) fn order(&self, other: &Value) -> Ordering {
         match (self, other) {
             (Value::Int(a), Value::Int(b)) => a.cmp(b),
-            (Value::Real(a), Value::Real(b)) => a.partial_cmp(b).expect("test values must not be NaN"),
+            (Value::Real(a), Value::Real(b)) => {
+                a.partial_cmp(b).expect("test values must not be NaN")
+            }
             (Value::Text(a), Value::Text(b)) => a.cmp(b),
             _ => (*self != Value::Null).cmp(&(*other != Value::Null)),
         }
@@ -146,7 +148,8 @@ impl Value {
                 let mut text = Vec::new();
                 loop {
                     let group = take::<9>(bytes)?;
-                    let used = usize::from(group[8].checked_sub(247).ok_or("invalid group marker")?);
+                    let used =
+                        usize::from(group[8].checked_sub(247).ok_or("invalid group marker")?);
                     text.extend(&group[..used.min(8)]);
                     if used < 8 {
                         break Value::Text(text);
@@ -154,7 +157,8 @@ impl Value {
                 }
             }
             2 => {
-                let len = usize::try_from(unzigzag(read_uvarint(bytes)?)).map_err(|_| "negative string length")?;
+                let len = usize::try_from(unzigzag(read_uvarint(bytes)?))
+                    .map_err(|_| "negative string length")?;
                 let (text, rest) = bytes.split_at_checked(len).ok_or("truncated string")?;
                 *bytes = rest;
                 Value::Text(text.to_vec())

@@ -16,16 +16,16 @@ pub(crate) fn plan(line: &str) -> Fallible<(DagRequest, Vec<KeyRange>)> {
     let (scan, ranges, mut columns) = scan(stages.next().ok_or("empty command")?)?;
     // Use the flags of a SELECT, in which truncation is a warning.
     let mut plan = DagRequest { executors: vec![scan], flags: Some(226), ..DagRequest::default() };
-    let mut answered = None;
+    let mut offsets = None;
     for stage in stages {
         let (word, rest) = stage.split_once(' ').unwrap_or((stage, ""));
         if word == "answer" {
-            answered = Some(rest.split_whitespace().map(str::parse).collect::<Result<_, _>>()?);
+            offsets = Some(rest.split_whitespace().map(str::parse).collect::<Result<_, _>>()?);
         } else {
             plan.executors.push(executor(word, rest, &mut columns)?);
         }
     }
-    plan.output_offsets = answered.unwrap_or_else(|| (0..columns.len() as u32).collect());
+    plan.output_offsets = offsets.unwrap_or_else(|| (0..columns.len() as u32).collect());
     Ok((plan, ranges))
 }
 
@@ -61,7 +61,7 @@ fn scan(stage: &str) -> Fallible<(Executor, Vec<KeyRange>, Vec<String>)> {
             ..Executor::default()
         },
     };
-    let place = |value: &str| -> Fallible<Vec<u8>> {
+    let key_of = |value: &str| -> Fallible<Vec<u8>> {
         let datum = match value {
             "NULL" => Datum::Null,
             text if name == "ub" => Datum::Bytes(text.as_bytes().into()),
@@ -74,9 +74,9 @@ fn scan(stage: &str) -> Fallible<(Executor, Vec<KeyRange>, Vec<String>)> {
     };
     let range = |range: &str| -> Fallible<KeyRange> {
         Ok(match range.split_once("..") {
-            Some((start, end)) => KeyRange::new(place(start)?, place(end)?),
+            Some((start, end)) => KeyRange::new(key_of(start)?, key_of(end)?),
             None => {
-                let start = place(range)?;
+                let start = key_of(range)?;
                 let end = types::key::prefix_end(&start);
                 KeyRange::new(start, end)
             }
@@ -157,8 +157,8 @@ fn expression(rest: &mut &str, columns: &[String]) -> Fallible<Expr> {
     } else {
         rest.find([',', '(', ')', ' ']).unwrap_or(rest.len())
     };
-    let (word, behind) = rest.split_at(len);
-    *rest = behind;
+    let (word, remainder) = rest.split_at(len);
+    *rest = remainder;
     if let Some(inside) = rest.strip_prefix('(') {
         *rest = inside;
         let mut children = Vec::new();
@@ -192,7 +192,10 @@ fn expression(rest: &mut &str, columns: &[String]) -> Fallible<Expr> {
         (ExprType::Int64, ordered(int).to_vec())
     } else {
         let mut datum = Vec::new();
-        Datum::Real(word.parse().map_err(|_| format!("unknown column or invalid constant {word}"))?).write_key(&mut datum);
+        Datum::Real(
+            word.parse().map_err(|_| format!("unknown column or invalid constant {word}"))?,
+        )
+        .write_key(&mut datum);
         (ExprType::Float64, datum[1..].to_vec())
     };
     Ok(Expr { tp: Some(tp.into()), val: Some(val.into()), ..Expr::default() })
@@ -204,6 +207,7 @@ fn ordered(int: i64) -> [u8; 8] {
 }
 
 pub(crate) fn hex(text: &str) -> Fallible<Vec<u8>> {
-    let byte = |at| Ok(u8::from_str_radix(text.get(at..at + 2).ok_or("odd number of hex digits")?, 16)?);
+    let byte =
+        |at| Ok(u8::from_str_radix(text.get(at..at + 2).ok_or("odd number of hex digits")?, 16)?);
     (0..text.len()).step_by(2).map(byte).collect()
 }

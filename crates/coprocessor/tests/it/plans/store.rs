@@ -95,19 +95,20 @@ impl Store {
     /// Returns the formatted access counts and resets them.
     pub(crate) fn take_trace(&mut self) -> String {
         let trace = std::mem::take(&mut self.trace);
-        let trace: Vec<_> = trace.iter().map(|(what, count)| format!("{what}: {count}")).collect();
+        let trace: Vec<_> =
+            trace.iter().map(|(access, count)| format!("{access}: {count}")).collect();
         trace.join(", ")
     }
 
-    fn note(&mut self, what: &'static str) {
-        *self.trace.entry(what).or_default() += 1;
+    fn record_access(&mut self, access: &'static str) {
+        *self.trace.entry(access).or_default() += 1;
     }
 }
 
 impl Source for Store {
     fn seek(&mut self, range: &KeyRange, direction: Direction, keys_only: bool) -> Result<()> {
         self.range = Some((range.clone(), direction));
-        self.note(if keys_only { "ranges of keys" } else { "ranges of pairs" });
+        self.record_access(if keys_only { "ranges of keys" } else { "ranges of pairs" });
         Ok(())
     }
 
@@ -129,13 +130,13 @@ impl Source for Store {
                 Direction::Forward => range.start = [&key[..], &[0]].concat().into(),
                 Direction::Reverse => range.end = key.clone().into(),
             }
-            self.note("rows");
+            self.record_access("rows");
         }
         Ok(self.last.as_ref().map(|(key, value)| (&key[..], &value[..])))
     }
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.note("single keys");
+        self.record_access("single keys");
         Ok(self.pairs.get(key).map(|value| Bytes::copy_from_slice(value)))
     }
 }

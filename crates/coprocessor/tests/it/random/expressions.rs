@@ -3,7 +3,7 @@
 
 use proto::tipb::{Expr, FieldType, ScalarFuncSig as Sig};
 
-use super::draw::Draw;
+use super::generator::Generator;
 use crate::oracle::{
     plan::{call, column, constant, kind_of},
     value::{BIT, Kind, Value},
@@ -25,7 +25,7 @@ const IS_NULL: Family = [Sig::IntIsNull, Sig::RealIsNull, Sig::StringIsNull];
 const IF_NULL: Family = [Sig::IfNullInt, Sig::IfNullReal, Sig::IfNullString];
 const IF: Family = [Sig::IfInt, Sig::IfReal, Sig::IfString];
 
-fn of(family: Family, kind: Kind) -> Sig {
+fn signature_for(family: Family, kind: Kind) -> Sig {
     match kind {
         Kind::Int | Kind::Uint => family[0],
         Kind::Real => family[1],
@@ -33,9 +33,9 @@ fn of(family: Family, kind: Kind) -> Sig {
     }
 }
 
-impl Draw {
+impl Generator {
     pub(super) fn kind(&mut self) -> Kind {
-        *self.one(&[Kind::Int, Kind::Int, Kind::Uint, Kind::Real, Kind::Text])
+        *self.pick(&[Kind::Int, Kind::Int, Kind::Uint, Kind::Real, Kind::Text])
     }
 
     /// Generates an expression of the given kind over input columns of the given types.
@@ -47,7 +47,7 @@ impl Draw {
         match kind {
             _ if self.percent(12) => {
                 let args = vec![self.expr(kind, columns, depth), self.expr(kind, columns, depth)];
-                call(of(IF_NULL, kind), kind, args)
+                call(signature_for(IF_NULL, kind), kind, args)
             }
             _ if self.percent(12) => {
                 let condition = self.expr(Kind::Int, columns, depth);
@@ -60,14 +60,14 @@ impl Draw {
                     self.expr(kind, columns, depth),
                     self.expr(other, columns, depth),
                 ];
-                call(of(IF, kind), kind, args)
+                call(signature_for(IF, kind), kind, args)
             }
             Kind::Int => self.int_function(columns, depth),
             Kind::Uint => {
                 let mut args =
                     vec![self.expr(Kind::Uint, columns, depth), self.integer(columns, depth)];
                 self.rng.shuffle(&mut args);
-                let sig = *self.one(&[Sig::PlusInt, Sig::MinusInt, Sig::MultiplyIntUnsigned]);
+                let sig = *self.pick(&[Sig::PlusInt, Sig::MinusInt, Sig::MultiplyIntUnsigned]);
                 call(sig, kind, args)
             }
             Kind::Real if self.percent(10) => {
@@ -75,7 +75,7 @@ impl Draw {
             }
             Kind::Real => {
                 let sigs = [Sig::PlusReal, Sig::MinusReal, Sig::MultiplyReal, Sig::DivideReal];
-                let sig = *self.one(&sigs);
+                let sig = *self.pick(&sigs);
                 call(sig, kind, vec![self.number(columns, depth), self.number(columns, depth)])
             }
             Kind::Text => self.leaf(kind, columns),
@@ -84,29 +84,29 @@ impl Draw {
 
     fn int_function(&mut self, columns: &[FieldType], depth: u32) -> Expr {
         let kind = Kind::Int;
-        let one = |draw: &mut Draw, kind| draw.expr(kind, columns, depth);
+        let one = |generator: &mut Generator, kind| generator.expr(kind, columns, depth);
         match self.rng.u8(..100) {
             0..40 => {
-                let family = *self.one(&COMPARISONS);
-                let (sig, args) = self.alike(family, columns, depth, 2);
+                let family = *self.pick(&COMPARISONS);
+                let (sig, args) = self.signature_and_args(family, columns, depth, 2);
                 call(sig, kind, args)
             }
             40..50 => {
                 let count = self.rng.usize(2..6);
-                let (sig, args) = self.alike(IN, columns, depth, count);
+                let (sig, args) = self.signature_and_args(IN, columns, depth, count);
                 call(sig, kind, args)
             }
             50..65 => {
-                let sig = *self.one(&[Sig::LogicalAnd, Sig::LogicalOr]);
+                let sig = *self.pick(&[Sig::LogicalAnd, Sig::LogicalOr]);
                 call(sig, kind, vec![one(self, kind), one(self, kind)])
             }
             65..80 => {
-                let sig = *self.one(&[Sig::PlusInt, Sig::MinusInt, Sig::MultiplyInt]);
+                let sig = *self.pick(&[Sig::PlusInt, Sig::MinusInt, Sig::MultiplyInt]);
                 call(sig, kind, vec![one(self, kind), one(self, kind)])
             }
             80..86 => {
                 let of_kind = self.kind();
-                call(of(IS_NULL, of_kind), kind, vec![one(self, of_kind)])
+                call(signature_for(IS_NULL, of_kind), kind, vec![one(self, of_kind)])
             }
             86..90 => call(Sig::UnaryNotInt, kind, vec![one(self, kind)]),
             90..92 => call(Sig::UnaryNotReal, kind, vec![self.number(columns, depth)]),
@@ -118,7 +118,7 @@ impl Draw {
 
     /// Picks a signature from `family` and generates `count` arguments that are all integers, all
     /// numbers or all strings.
-    fn alike(
+    fn signature_and_args(
         &mut self,
         family: Family,
         columns: &[FieldType],
@@ -131,7 +131,7 @@ impl Draw {
             Kind::Real => self.number(columns, depth),
             Kind::Text => self.expr(kind, columns, depth),
         };
-        (of(family, kind), (0..count).map(|_| arg()).collect())
+        (signature_for(family, kind), (0..count).map(|_| arg()).collect())
     }
 
     fn integer(&mut self, columns: &[FieldType], depth: u32) -> Expr {
@@ -143,7 +143,7 @@ impl Draw {
     /// no casts.
     fn number(&mut self, columns: &[FieldType], depth: u32) -> Expr {
         let kinds = [Kind::Real, Kind::Real, Kind::Real, Kind::Real, Kind::Int, Kind::Uint];
-        let kind = if self.percent(6) { Kind::Text } else { *self.one(&kinds) };
+        let kind = if self.percent(6) { Kind::Text } else { *self.pick(&kinds) };
         self.expr(kind, columns, depth)
     }
 
@@ -155,7 +155,7 @@ impl Draw {
         };
         let fitting: Vec<Expr> = all.filter(of_kind).collect();
         if !fitting.is_empty() && self.percent(75) {
-            return self.one(&fitting).clone();
+            return self.pick(&fitting).clone();
         }
         let tp = if kind == Kind::Real { 5 } else { 8 };
         let value = if self.percent(5) { Value::Null } else { self.value(tp, kind) };

@@ -3,7 +3,7 @@
 use proto::tipb::{ColumnInfo, Executor, Expr, ExprType, FieldType};
 use types::KeyRange;
 
-use super::{Case, draw::Draw};
+use super::{Case, generator::Generator};
 use crate::oracle::{
     plan::{
         aggregate, aggregation, field_type, index_scan, infos, int, kind_of, limit, plan,
@@ -13,7 +13,7 @@ use crate::oracle::{
     value::{Kind, YEAR},
 };
 
-impl Draw {
+impl Generator {
     pub(super) fn case(&mut self) -> Case {
         let (table, rows) = self.table();
         let index = self.rng.usize(..2 * table.indexes.len() + 1);
@@ -41,7 +41,7 @@ impl Draw {
             executors.push(table_scan(table.id, scanned.clone(), desc));
         }
         let mut columns: Vec<FieldType> = scanned.iter().map(type_of).collect();
-        let steps = *self.one(&[0, 1, 1, 1, 1, 2, 2, 2, 3, 4]);
+        let steps = *self.pick(&[0, 1, 1, 1, 1, 2, 2, 2, 3, 4]);
         for _ in 0..steps {
             executors.extend(self.step(&mut columns));
         }
@@ -70,7 +70,7 @@ impl Draw {
         if entries.is_empty() || !self.percent(6) {
             return Vec::new();
         }
-        vec![self.one(entries).key.clone()]
+        vec![self.pick(entries).key.clone()]
     }
 
     /// Generates sorted, non-overlapping key ranges.
@@ -80,8 +80,8 @@ impl Draw {
             return vec![all];
         }
         let mut ranges = Vec::new();
-        for _ in 0..*self.one(&[1, 1, 1, 2, 3, 10, 100]) {
-            let Entry { mut key, value, .. } = self.one(&entries).clone();
+        for _ in 0..*self.pick(&[1, 1, 1, 2, 3, 10, 100]) {
+            let Entry { mut key, value, .. } = self.pick(&entries).clone();
             if value == b"0" {
                 // Strip the handle to cover all index entries with these values.
                 key.truncate(key.len() - 9);
@@ -93,7 +93,7 @@ impl Draw {
             ranges.push(match self.rng.u8(..10) {
                 0..6 => point(key),
                 6..7 => KeyRange::new(key.clone(), [&key[..], b"\0"].concat()),
-                _ => KeyRange::new(key, self.one(&entries).key.clone()),
+                _ => KeyRange::new(key, self.pick(&entries).key.clone()),
             });
         }
         ranges.retain(|range| range.start < range.end && all.covers(range));
@@ -112,9 +112,9 @@ impl Draw {
         match self.rng.u8(..100) {
             0..40 => {
                 let count = self.rng.usize(1..4);
-                let condition = |draw: &mut Draw| {
-                    let kind = if draw.percent(90) { Kind::Int } else { draw.kind() };
-                    draw.expr(kind, columns, 3)
+                let condition = |generator: &mut Generator| {
+                    let kind = if generator.percent(90) { Kind::Int } else { generator.kind() };
+                    generator.expr(kind, columns, 3)
                 };
                 vec![selection((0..count).map(|_| condition(self)).collect())]
             }
@@ -122,9 +122,9 @@ impl Draw {
             65..80 => {
                 let count = self.rng.usize(1..3);
                 let items = (0..count).map(|_| (self.any(columns), self.percent(50))).collect();
-                vec![top_n(items, self.rows_wanted())]
+                vec![top_n(items, self.row_limit())]
             }
-            80..92 => vec![limit(self.rows_wanted())],
+            80..92 => vec![limit(self.row_limit())],
             _ => {
                 let count = self.rng.usize(1..4);
                 let exprs: Vec<Expr> = (0..count).map(|_| self.any(columns)).collect();
@@ -134,7 +134,7 @@ impl Draw {
         }
     }
 
-    fn rows_wanted(&mut self) -> u64 {
+    fn row_limit(&mut self) -> u64 {
         match self.rng.u8(..100) {
             0..3 => 0,
             3..6 => u64::MAX,
@@ -145,12 +145,12 @@ impl Draw {
 
     fn any(&mut self, columns: &[FieldType]) -> Expr {
         let kind = self.kind();
-        let depth = *self.one(&[0, 0, 1, 2]);
+        let depth = *self.pick(&[0, 0, 1, 2]);
         self.expr(kind, columns, depth)
     }
 
     fn aggregation(&mut self, columns: &mut Vec<FieldType>) -> Vec<Executor> {
-        let groups = *self.one(&[0, 0, 1, 1, 2]);
+        let groups = *self.pick(&[0, 0, 1, 1, 2]);
         let group_by: Vec<Expr> = (0..groups).map(|_| self.any(columns)).collect();
         let functions = self.rng.usize(usize::from(groups == 0)..4);
         let functions: Vec<Expr> = (0..functions).map(|_| self.function(columns)).collect();
@@ -185,7 +185,7 @@ impl Draw {
             ExprType::Max,
             ExprType::First,
         ];
-        let tp = *self.one(&of);
+        let tp = *self.pick(&of);
         if tp == ExprType::Count && self.percent(50) {
             return aggregate(tp, field_type(Kind::Int), vec![int(1)]);
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::draw::Draw;
+use super::generator::Generator;
 use crate::oracle::{
     table::{Column, Format, Index, Row, Table},
     value::{BIT, Kind, UNSIGNED, Value, YEAR},
@@ -29,7 +29,7 @@ const TYPES: [(i32, u32); 17] = [
     (252, 0),
 ];
 
-impl Draw {
+impl Generator {
     /// Generates a table and its rows.
     pub(super) fn table(&mut self) -> (Table, Vec<Row>) {
         let mut ids = BTreeSet::new();
@@ -42,7 +42,7 @@ impl Draw {
         }
         let mut columns = Vec::new();
         for id in ids {
-            let (tp, flag) = if self.percent(2) { (BIT, 0) } else { *self.one(&TYPES) };
+            let (tp, flag) = if self.percent(2) { (BIT, 0) } else { *self.pick(&TYPES) };
             let mut column = Column::new(id, tp, flag);
             if self.percent(30) {
                 column.default = self.value(tp, column.kind());
@@ -57,13 +57,13 @@ impl Draw {
         if let Some(at) = handle {
             table.columns[at].default = Value::Null;
         }
-        let most = match self.rng.u8(..100) {
+        let max_rows = match self.rng.u8(..100) {
             0..50 => 12,
             50..90 => 80,
             90..98 => 300,
             _ => 2_500,
         };
-        let rows = self.rows(&table, most);
+        let rows = self.rows(&table, max_rows);
         for id in 1..=self.rng.i64(1..3) {
             let can_be_indexed = |&at: &usize| table.columns[at].tp != BIT;
             let mut columns: Vec<_> = (0..table.columns.len()).filter(can_be_indexed).collect();
@@ -82,10 +82,10 @@ impl Draw {
 
     /// Generates fewer than `max_rows` rows, and occasionally two more with the minimum and maximum
     /// handles.
-    pub(crate) fn rows(&mut self, table: &Table, most: usize) -> Vec<Row> {
+    pub(crate) fn rows(&mut self, table: &Table, max_rows: usize) -> Vec<Row> {
         let mut handles = BTreeSet::new();
         let mut next = self.rng.i64(-20..20);
-        for _ in 0..self.rng.usize(..most) {
+        for _ in 0..self.rng.usize(..max_rows) {
             next += if self.percent(80) { 1 } else { self.rng.i64(2..5) };
             handles.insert(next);
         }

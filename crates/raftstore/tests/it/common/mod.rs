@@ -3,7 +3,7 @@
 use raftstore::{
     StoreConfig,
     store::RequestKind,
-    testing::{Cluster, Fate},
+    testing::{Cluster, Outcome},
 };
 use types::{Peer, PeerId, PeerRole, Region, StoreId};
 
@@ -12,7 +12,7 @@ pub(crate) fn config() -> StoreConfig {
     StoreConfig {
         log_gc_ticks: 5,
         log_gc_entries: 20,
-        log_gc_spare: 10,
+        log_gc_retain_entries: 10,
         ..StoreConfig::new(StoreId(0))
     }
 }
@@ -22,9 +22,9 @@ pub(crate) fn must_put(cluster: &mut Cluster, key: &str, value: &str) {
     let mut token = None;
     cluster.until(200, "the put succeeds", |cluster| {
         if let Some(token) = token
-            && let Some(fate) = cluster.fates.get(&token)
+            && let Some(outcome) = cluster.outcomes.get(&token)
         {
-            if matches!(fate, Fate::Written(_)) {
+            if matches!(outcome, Outcome::Written(_)) {
                 return true;
             }
         } else if token.is_some() {
@@ -39,7 +39,7 @@ pub(crate) fn must_put(cluster: &mut Cluster, key: &str, value: &str) {
 
 /// Sends an admin request to the region containing `key`, and retries until it is applied. Returns
 /// the resulting regions.
-pub(crate) fn must(
+pub(crate) fn must_change_region(
     cluster: &mut Cluster,
     key: &str,
     mut kind: impl FnMut(&mut Cluster, &Region) -> RequestKind,
@@ -47,8 +47,8 @@ pub(crate) fn must(
     let mut token = None;
     let mut changed = Vec::new();
     cluster.until(300, "the admin request is applied", |cluster| {
-        match token.and_then(|token| cluster.fates.get(&token)) {
-            Some(Fate::Changed(regions)) => {
+        match token.and_then(|token| cluster.outcomes.get(&token)) {
+            Some(Outcome::Changed(regions)) => {
                 changed = regions.clone();
                 return true;
             }
@@ -69,8 +69,8 @@ pub(crate) fn must_get(cluster: &mut Cluster, key: &str) -> Option<String> {
     let mut token = None;
     let mut found = None;
     cluster.until(200, "the get succeeds", |cluster| {
-        match token.and_then(|token| cluster.fates.get(&token)) {
-            Some(Fate::Read(value)) => {
+        match token.and_then(|token| cluster.outcomes.get(&token)) {
+            Some(Outcome::Read(value)) => {
                 found = value.as_ref().map(|value| String::from_utf8(value.to_vec()).unwrap());
                 return true;
             }

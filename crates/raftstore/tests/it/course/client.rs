@@ -2,21 +2,21 @@
 
 use raftstore::{
     store::Token,
-    testing::{Cluster, Fate},
+    testing::{Cluster, Outcome},
 };
 use types::{Bytes, KeyRange, Modify, Region, RegionError};
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 
 /// The time in milliseconds after which a client looks up the leader again and retries. The first
 /// attempt may still be applied later, which is harmless because the writes are idempotent.
 const TIMEOUT: u64 = 500;
 /// The time in milliseconds that a client waits after an error before it retries.
-const PAUSE: u64 = 20;
+const BACKOFF: u64 = 20;
 
 /// A client request.
 #[derive(Clone, Debug)]
-pub(crate) enum Want {
+pub(crate) enum Request {
     /// Writes or deletes one key.
     Change(Modify),
     /// Reads one key.
@@ -27,7 +27,7 @@ pub(crate) enum Want {
 
 /// The response to a client request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     /// The write was applied.
     Done,
     /// The value that a get returned.
@@ -38,7 +38,7 @@ pub(crate) enum Answer {
 
 /// One in-flight attempt of an operation.
 #[derive(Debug)]
-struct Asked {
+struct InFlight {
     token: Token,
     since: u64,
     region: Region,
@@ -47,11 +47,11 @@ struct Asked {
 /// A client request and its retry state.
 #[derive(Debug)]
 pub(crate) struct Operation {
-    want: Want,
-    begun: u64,
-    asked: Option<Asked>,
+    request: Request,
+    started_at: u64,
+    in_flight: Option<InFlight>,
     /// The earliest time of the next attempt.
-    rests_until: u64,
+    retry_at: u64,
     /// The key used to route the next attempt. A scan resumes at this key.
     next: Bytes,
     values: Vec<Bytes>,
@@ -60,20 +60,19 @@ pub(crate) struct Operation {
 
 impl Operation {
     /// Creates an operation that starts at the time `now`.
-    pub(crate) fn new(want: Want, now: u64) -> Operation {
-        let next = match &want {
-            Want::Change(Modify::Put { key, .. } | Modify::Delete { key, .. }) | Want::Get(key) => {
-                key.clone()
-            }
-            Want::Change(Modify::DeleteRange { range, .. }) | Want::Scan(range) => {
+    pub(crate) fn new(request: Request, now: u64) -> Operation {
+        let next = match &request {
+            Request::Change(Modify::Put { key, .. } | Modify::Delete { key, .. })
+            | Request::Get(key) => key.clone(),
+            Request::Change(Modify::DeleteRange { range, .. }) | Request::Scan(range) => {
                 range.start.clone()
             }
         };
         Operation {
-            want,
-            begun: now,
-            asked: None,
-            rests_until: 0,
+            request,
+            started_at: now,
+            in_flight: None,
+            retry_at: 0,
             next,
             values: Vec::new(),
             last_error: None,
@@ -84,65 +83,67 @@ impl Operation {
     ///
     /// # Panics
     /// Panics if the operation takes longer than [`WAIT_TIMEOUT`].
-    pub(crate) fn step(&mut self, cluster: &mut Cluster) -> Option<Answer> {
+    pub(crate) fn step(&mut self, cluster: &mut Cluster) -> Option<Response> {
         let now = cluster.now();
         assert!(
-            now <= self.begun + PATIENCE,
+            now <= self.started_at + WAIT_TIMEOUT,
             "request {:?} timed out, last error: {:?}\n{}",
-            self.want,
+            self.request,
             self.last_error,
             cluster.describe()
         );
-        if let Some(Asked { token, since, region }) = &self.asked {
-            match cluster.fates.get(token).cloned() {
+        if let Some(InFlight { token, since, region }) = &self.in_flight {
+            match cluster.outcomes.get(token).cloned() {
                 None if now < since + TIMEOUT => return None,
                 None => {}
-                Some(Fate::Error(error)) => {
+                Some(Outcome::Error(error)) => {
                     self.last_error = Some(error);
-                    self.rests_until = now + PAUSE;
+                    self.retry_at = now + BACKOFF;
                 }
-                Some(Fate::Written(_)) => return Some(Answer::Done),
-                Some(Fate::Read(value)) => return Some(Answer::Value(value)),
-                Some(Fate::Scanned(pairs)) => {
+                Some(Outcome::Written(_)) => return Some(Response::Done),
+                Some(Outcome::Read(value)) => return Some(Response::Value(value)),
+                Some(Outcome::Scanned(pairs)) => {
                     self.values.extend(pairs.into_iter().map(|(_, value)| value));
                     self.next = region.range.end.clone();
                     if self.next.is_empty() || self.end() <= &self.next {
-                        return Some(Answer::Values(std::mem::take(&mut self.values)));
+                        return Some(Response::Values(std::mem::take(&mut self.values)));
                     }
                 }
-                Some(fate) => panic!("unexpected outcome {fate:?} for request {:?}", self.want),
+                Some(outcome) => {
+                    panic!("unexpected outcome {outcome:?} for request {:?}", self.request)
+                }
             }
-            self.asked = None;
+            self.in_flight = None;
         }
-        if now < self.rests_until {
+        if now < self.retry_at {
             return None;
         }
         let (leader, region) = cluster.leader_of(&self.next)?;
-        let token = match &self.want {
-            Want::Change(change) => cluster.write(leader, &region, change),
-            Want::Get(key) => {
+        let token = match &self.request {
+            Request::Change(change) => cluster.write(leader, &region, change),
+            Request::Get(key) => {
                 let key = std::str::from_utf8(key).unwrap();
                 cluster.get(leader, &region, key, false)
             }
-            Want::Scan(_) => {
+            Request::Scan(_) => {
                 let range = KeyRange::new(self.next.clone(), self.end().clone());
                 cluster.scan(leader, &region, range)
             }
         };
-        self.asked = Some(Asked { token, since: now, region });
+        self.in_flight = Some(InFlight { token, since: now, region });
         None
     }
 
     /// Restarts the operation's timeout. This is called while network faults are active, because a
     /// partitioned or lossy group may make no progress until they end.
-    pub(crate) fn be_patient(&mut self, now: u64) {
-        self.begun = now;
+    pub(crate) fn reset_timeout(&mut self, now: u64) {
+        self.started_at = now;
     }
 
     fn end(&self) -> &Bytes {
-        match &self.want {
-            Want::Scan(range) => &range.end,
-            Want::Change(_) | Want::Get(_) => &self.next,
+        match &self.request {
+            Request::Scan(range) => &range.end,
+            Request::Change(_) | Request::Get(_) => &self.next,
         }
     }
 }

@@ -6,7 +6,7 @@ use types::{Bytes, KeyRange, Modify};
 
 use super::{
     Course, ELECTION, SECOND, Settings, bytes,
-    client::{Answer, Operation, Want},
+    client::{Operation, Request, Response},
     operators::{ConfChanger, NetworkChaos},
 };
 
@@ -15,7 +15,7 @@ const ITERATIONS: u32 = 3;
 
 /// The maximum pause between a client's operations in milliseconds, multiplied by the number of
 /// clients. This keeps the total load roughly independent of the client count.
-const REST: u64 = 15;
+const PAUSE_PER_CLIENT: u64 = 15;
 
 /// The workload and faults of a test.
 #[derive(Clone, Copy, Debug)]
@@ -51,8 +51,8 @@ impl GenericTest {
     /// Runs the test for `COURSE_SEEDS` seeds, starting at `COURSE_FROM`. Both environment
     /// variables default to 1.
     pub(crate) fn run(self) {
-        let number = |name: &str, otherwise: u64| {
-            std::env::var(name).map_or(otherwise, |value| value.parse().unwrap())
+        let number = |name: &str, default: u64| {
+            std::env::var(name).map_or(default, |value| value.parse().unwrap())
         };
         let (from, seeds) = (number("COURSE_FROM", 1), number("COURSE_SEEDS", 1));
         for seed in from..from + seeds {
@@ -71,12 +71,12 @@ struct Client {
     /// The number of completed scans.
     scans: u64,
     /// The concatenation of all values written so far.
-    last: String,
+    expected: String,
     operation: Option<Operation>,
     /// The maximum pause after each operation, in milliseconds.
-    rest: u64,
+    max_pause: u64,
     /// The earliest start time of the next operation.
-    rests_until: u64,
+    paused_until: u64,
 }
 
 fn key(client: u64, number: u64) -> Bytes {
@@ -88,8 +88,16 @@ fn value(client: u64, number: u64) -> String {
 }
 
 impl Client {
-    fn new(id: u64, rest: u64) -> Client {
-        Client { id, rest, puts: 0, scans: 0, last: String::new(), operation: None, rests_until: 0 }
+    fn new(id: u64, max_pause: u64) -> Client {
+        Client {
+            id,
+            max_pause,
+            puts: 0,
+            scans: 0,
+            expected: String::new(),
+            operation: None,
+            paused_until: 0,
+        }
     }
 
     /// Returns the key range that covers all of the client's completed puts.
@@ -99,48 +107,52 @@ impl Client {
 
     fn check(&self, values: &[Bytes]) {
         let found = String::from_utf8(values.concat()).unwrap();
-        assert_eq!(found, self.last, "client {} should read back the values that it wrote", self.id);
+        assert_eq!(
+            found, self.expected,
+            "client {} should read back the values that it wrote",
+            self.id
+        );
     }
 
     /// Advances the client, and returns whether it is still busy. If `is_stopping` is set, the
     /// client starts no new operation once it has completed a put.
-    fn step(&mut self, course: &mut Course, is_bad: bool, stops: bool) -> bool {
-        let owes = self.puts == 0;
+    fn step(&mut self, course: &mut Course, is_network_faulty: bool, is_stopping: bool) -> bool {
+        let needs_put = self.puts == 0;
         let cluster = &mut course.cluster;
         let operation = match &mut self.operation {
             Some(operation) => operation,
-            None if stops && !owes => return false,
-            None if cluster.now() < self.rests_until => return owes,
+            None if is_stopping && !needs_put => return false,
+            None if cluster.now() < self.paused_until => return needs_put,
             None => {
-                let want = if cluster.rng().chance(0.5) {
-                    Want::Change(Modify::Put {
+                let request = if cluster.rng().chance(0.5) {
+                    Request::Change(Modify::Put {
                         cf: types::Cf::Default,
                         key: key(self.id, self.puts),
                         value: bytes(&value(self.id, self.puts)),
                     })
                 } else {
-                    Want::Scan(self.range())
+                    Request::Scan(self.range())
                 };
-                self.operation.insert(Operation::new(want, cluster.now()))
+                self.operation.insert(Operation::new(request, cluster.now()))
             }
         };
-        if is_bad {
-            operation.be_patient(cluster.now());
+        if is_network_faulty {
+            operation.reset_timeout(cluster.now());
         }
         match operation.step(cluster) {
             None => return true,
-            Some(Answer::Done) => {
-                self.last += &value(self.id, self.puts);
+            Some(Response::Done) => {
+                self.expected += &value(self.id, self.puts);
                 self.puts += 1;
             }
-            Some(Answer::Values(values)) => {
+            Some(Response::Values(values)) => {
                 self.check(&values);
                 self.scans += 1;
             }
-            Some(Answer::Value(_)) => unreachable!("this client never sends a get"),
+            Some(Response::Value(_)) => unreachable!("this client never sends a get"),
         }
         self.operation = None;
-        self.rests_until = cluster.now() + cluster.rng().range(0..=self.rest);
+        self.paused_until = cluster.now() + cluster.rng().range(0..=self.max_pause);
         true
     }
 }
@@ -155,7 +167,7 @@ struct Cleaner {
 
 impl Cleaner {
     fn new(client: Client, now: u64) -> Cleaner {
-        let operation = Operation::new(Want::Scan(client.range()), now);
+        let operation = Operation::new(Request::Scan(client.range()), now);
         Cleaner { client, operation, deleted: 0 }
     }
 
@@ -163,11 +175,11 @@ impl Cleaner {
     fn step(&mut self, course: &mut Course) -> bool {
         match self.operation.step(&mut course.cluster) {
             None => return true,
-            Some(Answer::Values(values)) => self.client.check(&values),
+            Some(Response::Values(values)) => self.client.check(&values),
             Some(_) => self.deleted += 1,
         }
         let (cf, key) = (types::Cf::Default, key(self.client.id, self.deleted));
-        let delete = Want::Change(Modify::Delete { cf, key });
+        let delete = Request::Change(Modify::Delete { cf, key });
         self.operation = Operation::new(delete, course.cluster.now());
         self.deleted < self.client.puts
     }
@@ -186,7 +198,7 @@ impl Run {
         let split = test.split.then_some((300, 200));
         let settings = Settings { log_gc_limit: test.maxraftlog, split };
         let mut course = Course::new(seed, 5, settings);
-        course.pass(2 * ELECTION);
+        course.advance(2 * ELECTION);
         Run { test, course, clients: Vec::new(), chaos: None, changer: None }
     }
 
@@ -209,50 +221,54 @@ impl Run {
 
     /// Runs the client workload for five seconds with the configured faults.
     fn serve(&mut self) {
-        let rest = REST * self.test.clients;
-        self.clients = (0..self.test.clients).map(|id| Client::new(id, rest)).collect();
+        let max_pause = PAUSE_PER_CLIENT * self.test.clients;
+        self.clients = (0..self.test.clients).map(|id| Client::new(id, max_pause)).collect();
         if self.test.unreliable || self.test.partitions {
-            self.pass(300, false);
+            self.advance(300, false);
             let now = self.course.cluster.now();
             self.chaos = Some(NetworkChaos::new(self.test.unreliable, self.test.partitions, now));
         }
         if self.test.confchange {
-            self.pass(100, false);
+            self.advance(100, false);
             self.changer = Some(ConfChanger::new(self.course.cluster.now()));
         }
-        self.pass(5 * SECOND, false);
+        self.advance(5 * SECOND, false);
         if self.chaos.take().is_some() {
             self.course.heal();
-            self.pass(ELECTION, true);
+            self.advance(ELECTION, true);
         }
         // Wait for the pending operations. Each one enforces its own timeout.
-        while self.pass(1, true) {}
+        while self.advance(1, true) {}
         let changes = self.changer.take().map_or(0, |changer| changer.done);
         let (puts, scans) = self.clients.iter().fold((0, 0), |(puts, scans), client| {
             assert!(client.puts > 0, "client {} completed no puts", client.id);
             (puts + client.puts, scans + client.scans)
         });
-        assert_eq!(0 < changes, self.test.confchange, "unexpected number of conf changes: {changes}");
+        assert_eq!(
+            0 < changes,
+            self.test.confchange,
+            "unexpected number of conf changes: {changes}"
+        );
         let regions = self.course.regions().len();
         println!("{puts} puts, {scans} scans, {changes} conf changes, {regions} regions");
     }
 
     /// Advances virtual time. Returns whether any operation or conf change is still in progress
     /// afterwards.
-    fn pass(&mut self, milliseconds: u64, stops: bool) -> bool {
+    fn advance(&mut self, milliseconds: u64, is_stopping: bool) -> bool {
         let mut is_busy = false;
-        let is_bad = self.chaos.is_some();
+        let is_network_faulty = self.chaos.is_some();
         for _ in 0..milliseconds {
-            self.course.pass(1);
+            self.course.advance(1);
             is_busy = false;
             for client in &mut self.clients {
-                is_busy |= client.step(&mut self.course, is_bad, stops);
+                is_busy |= client.step(&mut self.course, is_network_faulty, is_stopping);
             }
             if let Some(chaos) = &mut self.chaos {
                 chaos.step(&mut self.course);
             }
             if let Some(changer) = &mut self.changer {
-                changer.step(&mut self.course, self.chaos.is_some(), stops);
+                changer.step(&mut self.course, self.chaos.is_some(), is_stopping);
                 is_busy |= !changer.is_idle();
             }
         }
@@ -265,7 +281,7 @@ impl Run {
         let clients = std::mem::take(&mut self.clients).into_iter();
         let mut cleaners: Vec<Cleaner> = clients.map(|client| Cleaner::new(client, now)).collect();
         while !cleaners.is_empty() {
-            self.course.pass(1);
+            self.course.advance(1);
             cleaners.retain_mut(|cleaner| cleaner.step(&mut self.course));
         }
     }

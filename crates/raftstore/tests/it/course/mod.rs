@@ -34,11 +34,11 @@ use std::{
 use raftstore::{
     StoreConfig,
     store::{RequestKind, Token},
-    testing::{Cluster, Fate, TICK},
+    testing::{Cluster, Outcome, TICK},
 };
 use types::{Bytes, Cf, Modify, Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
-use client::{Answer, Operation, Want};
+use client::{Operation, Request, Response};
 use operators::Splitter;
 
 /// The minimum election timeout in ticks.
@@ -51,7 +51,7 @@ pub(crate) const SECOND: u64 = 1000;
 /// simulates five seconds in less than one.
 const DELAYS: RangeInclusive<u64> = 3..=15;
 /// The time in milliseconds after which a wait fails the test.
-pub(crate) const PATIENCE: u64 = 5 * SECOND;
+pub(crate) const WAIT_TIMEOUT: u64 = 5 * SECOND;
 
 /// The settings that the course's tests override.
 #[derive(Clone, Copy, Debug, Default)]
@@ -72,7 +72,7 @@ impl Settings {
         if let Some(limit) = self.log_gc_limit {
             config.log_gc_ticks = 1;
             config.log_gc_entries = limit;
-            config.log_gc_spare = 0;
+            config.log_gc_retain_entries = 0;
         }
         config
     }
@@ -93,15 +93,15 @@ impl Course {
         cluster.delays = DELAYS;
         let splitter = settings.split.map(|(max, at)| Splitter::new(max, at));
         let mut course = Course { cluster, stores, splitter };
-        course.pass(1);
+        course.advance(1);
         course.wait("a leader is elected", |course| course.cluster.leader_of(b"").is_some());
         course
     }
 
     /// Advances virtual time by `milliseconds`.
-    pub(crate) fn pass(&mut self, milliseconds: u64) {
+    pub(crate) fn advance(&mut self, milliseconds: u64) {
         for _ in 0..milliseconds {
-            self.cluster.millisecond();
+            self.cluster.advance_millisecond();
             if let Some(splitter) = &mut self.splitter {
                 splitter.step(&mut self.cluster);
             }
@@ -112,20 +112,22 @@ impl Course {
     ///
     /// # Panics
     /// Panics if that takes longer than [`WAIT_TIMEOUT`].
-    pub(crate) fn wait(&mut self, what: &str, mut done: impl FnMut(&mut Course) -> bool) {
-        for _ in 0..PATIENCE {
+    pub(crate) fn wait(&mut self, condition: &str, mut done: impl FnMut(&mut Course) -> bool) {
+        for _ in 0..WAIT_TIMEOUT {
             if done(self) {
                 return;
             }
-            self.pass(1);
+            self.advance(1);
         }
-        panic!("timed out waiting until {what}\n{}", self.cluster.describe());
+        panic!("timed out waiting until {condition}\n{}", self.cluster.describe());
     }
 
     /// Waits until the region containing `key` has a leader, and returns the leader's state of the
     /// region.
     pub(crate) fn region(&mut self, key: &str) -> Region {
-        self.wait("the region has a leader", |course| course.cluster.leader_of(key.as_bytes()).is_some());
+        self.wait("the region has a leader", |course| {
+            course.cluster.leader_of(key.as_bytes()).is_some()
+        });
         self.cluster.leader_of(key.as_bytes()).unwrap().1
     }
 
@@ -147,13 +149,13 @@ impl Course {
         regions
     }
 
-    fn must(&mut self, want: Want) -> Answer {
-        let mut operation = Operation::new(want, self.cluster.now());
+    fn must_run(&mut self, request: Request) -> Response {
+        let mut operation = Operation::new(request, self.cluster.now());
         loop {
-            if let Some(answer) = operation.step(&mut self.cluster) {
-                return answer;
+            if let Some(response) = operation.step(&mut self.cluster) {
+                return response;
             }
-            self.pass(1);
+            self.advance(1);
         }
     }
 
@@ -165,18 +167,18 @@ impl Course {
     /// Puts a key/value pair into the column family `cf`.
     pub(crate) fn must_put_cf(&mut self, cf: Cf, key: &str, value: &str) {
         let (key, value) = (bytes(key), bytes(value));
-        self.must(Want::Change(Modify::Put { cf, key, value }));
+        self.must_run(Request::Change(Modify::Put { cf, key, value }));
     }
 
     /// Deletes a key from the column family `cf`.
     pub(crate) fn must_delete_cf(&mut self, cf: Cf, key: &str) {
-        self.must(Want::Change(Modify::Delete { cf, key: bytes(key) }));
+        self.must_run(Request::Change(Modify::Delete { cf, key: bytes(key) }));
     }
 
     /// Reads a key and asserts that it has the given value.
     pub(crate) fn must_get(&mut self, key: &str, value: &str) {
-        let answer = self.must(Want::Get(bytes(key)));
-        assert_eq!(answer, Answer::Value(Some(bytes(value))), "{key}");
+        let response = self.must_run(Request::Get(bytes(key)));
+        assert_eq!(response, Response::Value(Some(bytes(value))), "{key}");
     }
 
     /// Waits until `key` has the given value in the column family `cf` of a store's engine.
@@ -213,22 +215,22 @@ impl Course {
     }
 
     /// Repeatedly sends a request to the region's leader until `is_done` returns true.
-    fn must_see(
+    fn request_until(
         &mut self,
         region_id: RegionId,
-        what: &str,
+        condition: &str,
         kind: &RequestKind,
-        is_there: impl Fn(&Course, &Region) -> bool,
+        is_done: impl Fn(&Course, &Region) -> bool,
     ) {
-        let mut asked: Option<(Token, u64)> = None;
-        self.wait(what, |course| {
+        let mut last_request: Option<(Token, u64)> = None;
+        self.wait(condition, |course| {
             let Some((leader, region)) = operators::leader_by_id(&course.cluster, region_id) else {
                 return false;
             };
-            if is_there(course, &region) {
+            if is_done(course, &region) {
                 return true;
             }
-            operators::ask_again(&mut course.cluster, &mut asked, leader, &region, kind);
+            operators::resend_if_due(&mut course.cluster, &mut last_request, leader, &region, kind);
             false
         });
     }
@@ -237,37 +239,49 @@ impl Course {
     pub(crate) fn must_transfer_leader(&mut self, region_id: u64, peer: u64) {
         let (region_id, to) = (RegionId(region_id), PeerId(peer));
         let kind = RequestKind::TransferLeader { to };
-        self.must_see(region_id, &format!("peer {peer} is the leader"), &kind, |course, region| {
-            let leader = operators::leader_by_id(&course.cluster, region_id);
-            let store = region.peers.iter().find(|peer| peer.id == to).map(|peer| peer.store_id);
-            leader.map(|(leader, _)| leader) == store
-        });
+        self.request_until(
+            region_id,
+            &format!("peer {peer} is the leader"),
+            &kind,
+            |course, region| {
+                let leader = operators::leader_by_id(&course.cluster, region_id);
+                let store =
+                    region.peers.iter().find(|peer| peer.id == to).map(|peer| peer.store_id);
+                leader.map(|(leader, _)| leader) == store
+            },
+        );
     }
 
     /// Adds a peer to a region, and waits until it is a voter.
     pub(crate) fn must_add_peer(&mut self, region_id: u64, store: u64, peer: u64) {
         let peer = voter(store, peer);
         let changes = vec![(Some(PeerRole::Voter), peer)];
-        let kind = RequestKind::ChangeMembers { changes };
-        self.must_see(RegionId(region_id), &format!("{peer:?} is a voter"), &kind, |_, region| {
-            region.peers.contains(&peer)
-        });
+        let kind = RequestKind::ConfChange { changes };
+        self.request_until(
+            RegionId(region_id),
+            &format!("{peer:?} is a voter"),
+            &kind,
+            |_, region| region.peers.contains(&peer),
+        );
     }
 
     /// Removes a peer from a region, and waits until the leader has applied the change.
     pub(crate) fn must_remove_peer(&mut self, region_id: u64, store: u64, peer: u64) {
         let peer = voter(store, peer);
-        let kind = RequestKind::ChangeMembers { changes: vec![(None, peer)] };
-        self.must_see(RegionId(region_id), &format!("{peer:?} is removed"), &kind, |_, region| {
-            region.peers.iter().all(|member| member.id != peer.id)
-        });
+        let kind = RequestKind::ConfChange { changes: vec![(None, peer)] };
+        self.request_until(
+            RegionId(region_id),
+            &format!("{peer:?} is removed"),
+            &kind,
+            |_, region| region.peers.iter().all(|member| member.id != peer.id),
+        );
     }
 
     /// Sends a request without retrying, and waits for its outcome.
-    pub(crate) fn once(&mut self, ask: impl FnOnce(&mut Cluster) -> Token) -> Fate {
-        let token = ask(&mut self.cluster);
-        self.wait("the request completes", |course| course.cluster.fates.contains_key(&token));
-        self.cluster.fates[&token].clone()
+    pub(crate) fn request_once(&mut self, send: impl FnOnce(&mut Cluster) -> Token) -> Outcome {
+        let token = send(&mut self.cluster);
+        self.wait("the request completes", |course| course.cluster.outcomes.contains_key(&token));
+        self.cluster.outcomes[&token].clone()
     }
 
     /// Asserts that no store keeps more than twice `limit` applied entries in any region's log.
@@ -294,7 +308,7 @@ impl Course {
         for id in 1..=self.stores {
             self.cluster.crash(StoreId(id));
         }
-        self.pass(ELECTION);
+        self.advance(ELECTION);
         for id in 1..=self.stores {
             self.cluster.start(StoreId(id));
         }

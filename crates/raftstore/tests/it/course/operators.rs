@@ -10,7 +10,7 @@ use raftstore::{
 };
 use types::{Bytes, Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 
-use super::{Course, ELECTION, PATIENCE, voter};
+use super::{Course, ELECTION, WAIT_TIMEOUT, voter};
 
 /// The simulated region heartbeat interval in milliseconds. The mock scheduler repeats unfinished
 /// requests at this rate.
@@ -32,17 +32,17 @@ pub(crate) fn leader_by_id(cluster: &Cluster, id: RegionId) -> Option<(StoreId, 
 }
 
 /// Sends a request to the leader, unless the previous one was sent within the heartbeat interval.
-pub(crate) fn ask_again(
+pub(crate) fn resend_if_due(
     cluster: &mut Cluster,
-    asked: &mut Option<(Token, u64)>,
+    last_request: &mut Option<(Token, u64)>,
     leader: StoreId,
     region: &Region,
     kind: &RequestKind,
 ) {
     let now = cluster.now();
-    if asked.is_none_or(|(_, since)| since + HEARTBEAT <= now) {
+    if last_request.is_none_or(|(_, since)| since + HEARTBEAT <= now) {
         let token = cluster.request(leader, region, kind.clone());
-        *asked = Some((token, now));
+        *last_request = Some((token, now));
     }
 }
 
@@ -88,8 +88,8 @@ struct Change {
     region: RegionId,
     peer: Peer,
     adds: bool,
-    begun: u64,
-    asked: Option<(Token, u64)>,
+    started_at: u64,
+    last_request: Option<(Token, u64)>,
 }
 
 /// Adds and removes peers of random regions, one change at a time.
@@ -101,7 +101,7 @@ pub(crate) struct ConfChanger {
     change: Option<Change>,
     next: u64,
     /// The last time at which network faults were active.
-    bad: u64,
+    last_fault_at: u64,
     /// The number of completed conf changes.
     pub(crate) done: u64,
 }
@@ -109,7 +109,7 @@ pub(crate) struct ConfChanger {
 impl ConfChanger {
     /// Creates a conf changer whose first change starts at the time `now`.
     pub(crate) fn new(now: u64) -> ConfChanger {
-        ConfChanger { change: None, next: now, bad: now, done: 0 }
+        ConfChanger { change: None, next: now, last_fault_at: now, done: 0 }
     }
 
     /// Returns whether no conf change is in progress.
@@ -119,18 +119,18 @@ impl ConfChanger {
 
     /// Advances the current conf change, or starts a new one unless `is_stopping` is set. Call this
     /// once per millisecond.
-    pub(crate) fn step(&mut self, course: &mut Course, is_bad: bool, stops: bool) {
+    pub(crate) fn step(&mut self, course: &mut Course, is_network_faulty: bool, is_stopping: bool) {
         let now = course.cluster.now();
-        if is_bad {
-            self.bad = now;
+        if is_network_faulty {
+            self.last_fault_at = now;
         }
         let Some(change) = &mut self.change else {
-            if self.next <= now && !stops {
-                self.change = draw_change(course);
+            if self.next <= now && !is_stopping {
+                self.change = random_change(course);
             }
             return;
         };
-        let until = change.begun.max(self.bad) + PATIENCE;
+        let until = change.started_at.max(self.last_fault_at) + WAIT_TIMEOUT;
         assert!(now <= until, "conf change timed out: {change:?}\n{}", course.cluster.describe());
         let Some((leader, region)) = leader_by_id(&course.cluster, change.region) else { return };
         let found = region.peers.iter().find(|peer| peer.id == change.peer.id);
@@ -146,14 +146,14 @@ impl ConfChanger {
             return;
         }
         let role = change.adds.then_some(PeerRole::Voter);
-        let kind = RequestKind::ChangeMembers { changes: vec![(role, change.peer)] };
-        ask_again(&mut course.cluster, &mut change.asked, leader, &region, &kind);
+        let kind = RequestKind::ConfChange { changes: vec![(role, change.peer)] };
+        resend_if_due(&mut course.cluster, &mut change.last_request, leader, &region, &kind);
     }
 }
 
 /// Picks a random region and store. The change adds a voter if the store has no peer, and removes
 /// the peer if it is a voter. A learner left by a split is promoted.
-fn draw_change(course: &mut Course) -> Option<Change> {
+fn random_change(course: &mut Course) -> Option<Change> {
     let mut regions: BTreeMap<RegionId, Region> = BTreeMap::new();
     for node in course.cluster.nodes.values() {
         regions.extend(node.store.regions().map(|region| (region.id, region.clone())));
@@ -169,8 +169,8 @@ fn draw_change(course: &mut Course) -> Option<Change> {
         Some(peer) => (*peer, false),
         None => (voter(store, course.cluster.new_id()), true),
     };
-    let begun = course.cluster.now();
-    Some(Change { region: region.id, peer, adds, begun, asked: None })
+    let started_at = course.cluster.now();
+    Some(Change { region: region.id, peer, adds, started_at, last_request: None })
 }
 
 /// Splits regions that exceed a size limit.
@@ -197,12 +197,12 @@ impl Splitter {
         let mut found = Vec::new();
         for (store, node) in &cluster.nodes {
             for region in node.store.regions() {
-                let leads = node
+                let is_leader = node
                     .store
                     .raft_status(region.id)
                     .is_some_and(|status| status.role == raft::RoleKind::Leader);
                 let applied = node.store.applied(region.id).map_or(0, |applied| applied.index);
-                if leads && self.small.get(&region.id) != Some(&applied) {
+                if is_leader && self.small.get(&region.id) != Some(&applied) {
                     found.push((*store, region.clone(), applied));
                 }
             }

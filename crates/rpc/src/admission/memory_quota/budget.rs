@@ -11,29 +11,29 @@ use std::collections::VecDeque;
 pub(super) struct Budget {
     max: usize,
     held: usize,
-    waiting: VecDeque<Waiting>,
-    last: u64,
+    waiting: VecDeque<Waiter>,
+    last_id: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Waiting {
+struct Waiter {
     id: u64,
     bytes: usize,
 }
 
 /// The reason why a reservation was denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum Denied {
     /// The request exceeds the entire budget.
     TooLarge,
     /// Too few bytes are free, or other callers are already waiting.
-    NoRoom,
+    Exhausted,
 }
 
 impl Budget {
     /// Creates a budget of `max` bytes, all of them free.
     pub(super) fn new(max: usize) -> Budget {
-        Budget { max, held: 0, waiting: VecDeque::new(), last: 0 }
+        Budget { max, held: 0, waiting: VecDeque::new(), last_id: 0 }
     }
 
     /// Returns the size of the budget in bytes.
@@ -47,26 +47,26 @@ impl Budget {
     }
 
     /// Grows a reservation from `current` to `wanted` bytes.
-    pub(super) fn grow(&mut self, own: usize, wanted: usize) -> Result<(), Refusal> {
-        let more = wanted.saturating_sub(own);
+    pub(super) fn grow(&mut self, current: usize, wanted: usize) -> Result<(), Denied> {
+        let more = wanted.saturating_sub(current);
         if self.max < wanted {
-            return Err(Refusal::TooLarge);
+            return Err(Denied::TooLarge);
         }
         if !self.waiting.is_empty() || self.max < self.held + more {
-            return Err(Refusal::NoRoom);
+            return Err(Denied::Exhausted);
         }
         self.held += more;
         Ok(())
     }
 
     /// Reserves `bytes` unconditionally, even if that exceeds the budget.
-    pub(super) fn take(&mut self, bytes: usize) {
+    pub(super) fn force_reserve(&mut self, bytes: usize) {
         self.held += bytes;
     }
 
     /// Releases `bytes`. Returns the ID and reserved bytes of each waiter that was granted memory
     /// as a result.
-    pub(super) fn give_back(&mut self, bytes: usize) -> Vec<(u64, usize)> {
+    pub(super) fn release(&mut self, bytes: usize) -> Vec<(u64, usize)> {
         self.held -= bytes;
         self.grant()
     }
@@ -75,21 +75,21 @@ impl Budget {
     /// bytes. Returns the ID under which [`release`](Budget::release) or [`cancel`](Budget::cancel)
     /// will report the grant.
     pub(super) fn wait(&mut self, bytes: usize) -> u64 {
-        self.last += 1;
-        self.waiting.push_back(Waiting { id: self.last, bytes: bytes.min(self.max) });
-        self.last
+        self.last_id += 1;
+        self.waiting.push_back(Waiter { id: self.last_id, bytes: bytes.min(self.max) });
+        self.last_id
     }
 
     /// Removes waiter `id` from the queue, if present. Returns the waiters that were granted memory
     /// as a result.
-    pub(super) fn leave(&mut self, id: u64) -> Vec<(u64, usize)> {
+    pub(super) fn cancel(&mut self, id: u64) -> Vec<(u64, usize)> {
         self.waiting.retain(|waiting| waiting.id != id);
         self.grant()
     }
 
     fn grant(&mut self) -> Vec<(u64, usize)> {
         let mut granted = Vec::new();
-        while let Some(&Waiting { id, bytes }) = self.waiting.front()
+        while let Some(&Waiter { id, bytes }) = self.waiting.front()
             && self.held + bytes <= self.max
         {
             self.held += bytes;
@@ -105,12 +105,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_larger_than_the_whole_budget_is_refused_for_good() {
+    fn only_requests_above_budget_are_too_large() {
         let mut budget = Budget::new(100);
-        assert_eq!(budget.grow(0, 101), Err(Refusal::TooLarge));
+        assert_eq!(budget.grow(0, 101), Err(Denied::TooLarge));
         assert_eq!(budget.grow(0, 100), Ok(()));
-        assert_eq!(budget.grow(0, 1), Err(Refusal::NoRoom));
-        assert_eq!(budget.give_back(100), []);
+        assert_eq!(budget.grow(0, 1), Err(Denied::Exhausted));
+        assert_eq!(budget.release(100), []);
         assert_eq!(
             (budget.grow(0, 60), budget.grow(60, 100), budget.held()),
             (Ok(()), Ok(()), 100)
@@ -118,24 +118,28 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_served_in_turn_and_not_overtaken() {
+    fn waiters_are_granted_in_fifo_order() {
         let mut budget = Budget::new(100);
         assert_eq!((budget.grow(0, 50), budget.grow(0, 50)), (Ok(()), Ok(())));
         let (large, small) = (budget.wait(100), budget.wait(10));
-        assert_eq!(budget.give_back(50), []);
-        assert_eq!(budget.grow(50, 51), Err(Refusal::NoRoom), "reservations must not grow while there are waiters");
-        assert_eq!(budget.give_back(50), [(large, 100)]);
-        assert_eq!(budget.give_back(100), [(small, 10)]);
+        assert_eq!(budget.release(50), []);
+        assert_eq!(
+            budget.grow(50, 51),
+            Err(Denied::Exhausted),
+            "reservations must not grow while there are waiters"
+        );
+        assert_eq!(budget.release(50), [(large, 100)]);
+        assert_eq!(budget.release(100), [(small, 10)]);
     }
 
     #[test]
-    fn who_gives_up_lets_those_behind_pass() {
+    fn cancelling_a_waiter_unblocks_later_waiters() {
         let mut budget = Budget::new(100);
-        budget.take(50);
+        budget.force_reserve(50);
         let (large, small, other) = (budget.wait(200), budget.wait(30), budget.wait(20));
-        assert_eq!(budget.leave(large), [(small, 30), (other, 20)]);
-        assert_eq!(budget.leave(small), [], "cancelling a granted waiter should be a no-op");
-        budget.take(70);
-        assert_eq!((budget.held(), budget.give_back(170)), (170, vec![]));
+        assert_eq!(budget.cancel(large), [(small, 30), (other, 20)]);
+        assert_eq!(budget.cancel(small), [], "cancelling a granted waiter should be a no-op");
+        budget.force_reserve(70);
+        assert_eq!((budget.held(), budget.release(170)), (170, vec![]));
     }
 }

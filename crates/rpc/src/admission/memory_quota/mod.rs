@@ -17,22 +17,22 @@ use std::{
 };
 
 use budget::Budget;
-use responses::Leaving;
+use responses::Unsent;
 use storage::Error;
 use tokio::{sync::oneshot, time::timeout};
 use types::{Bytes, RegionError, limits};
 
-pub use requests::entering;
-pub use resident::has_room_for_regions;
+pub use requests::request_quota;
+pub use resident::has_memory_for_regions;
 pub use resident::{limit_resident, resident_bytes};
 pub use responses::Connection;
-pub(crate) use responses::Watched;
+pub(crate) use responses::ProgressStream;
 
 /// Responses up to this many bytes are not charged to the quota.
-const SMALL: usize = 16 << 10;
+const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 
 /// How often a request that is waiting for memory checks for stuck connections that hold it.
-const LOOK: Duration = Duration::from_secs(1);
+const STUCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A memory quota with a FIFO wait queue. Clones share the quota.
 #[derive(Clone, Debug)]
@@ -42,27 +42,27 @@ pub struct MemoryQuota(Arc<Mutex<Shared>>);
 struct Shared {
     budget: Budget,
     /// The requests that are waiting for memory, by their queue ID.
-    waiting: BTreeMap<u64, oneshot::Sender<Held>>,
+    waiting: BTreeMap<u64, oneshot::Sender<Reservation>>,
     /// The connections that have carried a charged response.
     connections: Vec<Weak<Connection>>,
 }
 
 impl Shared {
-    fn meet(&mut self, connection: Weak<Connection>) {
+    fn register(&mut self, connection: Weak<Connection>) {
         if self.connections.len() == self.connections.capacity() {
-            self.forget_ended();
+            self.prune_closed();
         }
         self.connections.push(connection);
     }
 
-    fn forget_ended(&mut self) {
+    fn prune_closed(&mut self) {
         self.connections.retain(|connection| 0 < connection.strong_count());
     }
 }
 
 /// The memory reserved for one response or request. It is released on drop.
 #[derive(Debug)]
-pub struct Held {
+pub struct Reservation {
     quota: MemoryQuota,
     bytes: usize,
     /// The connection that the response will be sent on.
@@ -77,12 +77,12 @@ impl MemoryQuota {
     }
 
     /// Returns an empty reservation for a new response.
-    pub fn begin(&self) -> Held {
-        self.holding(0)
+    pub fn begin(&self) -> Reservation {
+        self.reservation(0)
     }
 
-    fn holding(&self, bytes: usize) -> Held {
-        Held { quota: self.clone(), bytes, connection: Connection::current() }
+    fn reservation(&self, bytes: usize) -> Reservation {
+        Reservation { quota: self.clone(), bytes, connection: Connection::current() }
     }
 
     /// Returns the total number of reserved bytes.
@@ -96,7 +96,7 @@ impl MemoryQuota {
     /// # Errors
     ///
     /// Returns `InvalidRequest` if `bytes` exceeds the entire quota.
-    pub async fn wait(&self, bytes: usize) -> Result<Held, Error> {
+    pub async fn wait(&self, bytes: usize) -> Result<Reservation, Error> {
         let bytes_max = self.shared().budget.max();
         if bytes <= bytes_max {
             Ok(self.reserve(bytes.saturating_mul(2), self).await)
@@ -107,68 +107,68 @@ impl MemoryQuota {
 
     /// Waits in FIFO order to reserve `bytes`, capped at the size of the quota. While waiting,
     /// periodically closes the stuck connections that hold memory from `response_quota`.
-    async fn reserve(&self, bytes: usize, answers: &MemoryQuota) -> Held {
-        let (mut turn, mut place) = {
+    async fn reserve(&self, bytes: usize, response_quota: &MemoryQuota) -> Reservation {
+        let (mut grant, mut slot) = {
             let mut shared = self.shared();
             let bytes = bytes.min(shared.budget.max());
             if shared.budget.grow(0, bytes).is_ok() {
-                return self.holding(bytes);
+                return self.reservation(bytes);
             }
-            let (tell, turn) = oneshot::channel();
+            let (sender, grant) = oneshot::channel();
             let id = shared.budget.wait(bytes);
-            shared.waiting.insert(id, tell);
-            (turn, QueueSlot { quota: self, id: Some(id) })
+            shared.waiting.insert(id, sender);
+            (grant, QueueSlot { quota: self, id: Some(id) })
         };
         // If this future is cancelled after a grant, dropping the channel releases the reservation.
         let mut held = loop {
-            match timeout(LOOK, &mut turn).await {
+            match timeout(STUCK_CHECK_INTERVAL, &mut grant).await {
                 Ok(held) => break held.unwrap_or_else(|_| self.begin()),
-                Err(_) => answers.end_stuck_connections(),
+                Err(_) => response_quota.close_stuck_connections(),
             }
         };
-        place.id = None;
+        slot.id = None;
         held.connection = Connection::current();
         held
     }
 
     /// Charges `data` to the quota until it is dropped. This may exceed the quota, because a
     /// response that is already complete is never discarded.
-    pub fn count(&self, data: Bytes) -> Bytes {
-        if data.len() <= SMALL { data } else { self.begin().keep(data) }
+    pub fn charge(&self, data: Bytes) -> Bytes {
+        if data.len() <= SMALL_RESPONSE_BYTES { data } else { self.begin().keep(data) }
     }
 
     /// Charges a value that was read to the quota until it is dropped. Returns `None` if the quota
     /// is exhausted.
-    pub fn hold(&self, value: Bytes) -> Option<Bytes> {
-        if value.len() <= SMALL {
+    pub fn try_charge(&self, value: Bytes) -> Option<Bytes> {
+        if value.len() <= SMALL_RESPONSE_BYTES {
             return Some(value);
         }
         let mut held = self.begin();
         held.grow(value.len()).then(|| held.keep_with(value))
     }
 
-    fn end_stuck_connections(&self) {
+    fn close_stuck_connections(&self) {
         let connections: Vec<_> = {
             let mut shared = self.shared();
-            shared.forget_ended();
+            shared.prune_closed();
             shared.connections.iter().filter_map(Weak::upgrade).collect()
         };
-        connections.iter().for_each(|connection| connection.end_if_stuck());
+        connections.iter().for_each(|connection| connection.close_if_stuck());
     }
 
     /// Sends the granted reservations to their waiters.
     fn grant(&self, mut shared: MutexGuard<'_, Shared>, granted: Vec<(u64, usize)>) {
-        let told: Vec<_> = granted
+        let grants: Vec<_> = granted
             .into_iter()
             .map(|(id, bytes)| {
-                let held = Held { quota: self.clone(), bytes, connection: None };
+                let held = Reservation { quota: self.clone(), bytes, connection: None };
                 (shared.waiting.remove(&id), held)
             })
             .collect();
         // Unlock first: an undelivered reservation is dropped, and releasing it takes the lock.
         drop(shared);
-        for (turn, held) in told {
-            let _ = turn.map(|turn| turn.send(held));
+        for (grant, held) in grants {
+            let _ = grant.map(|grant| grant.send(held));
         }
     }
 
@@ -190,15 +190,15 @@ impl Drop for QueueSlot<'_> {
         let Some(id) = self.id else { return };
         let mut shared = self.quota.shared();
         shared.waiting.remove(&id);
-        let granted = shared.budget.leave(id);
+        let granted = shared.budget.cancel(id);
         self.quota.grant(shared, granted);
     }
 }
 
-impl Held {
+impl Reservation {
     /// Grows the reservation to at least `bytes` in total. Returns false if the quota is exhausted.
     pub fn grow(&mut self, bytes: usize) -> bool {
-        if bytes <= self.bytes.max(SMALL) {
+        if bytes <= self.bytes.max(SMALL_RESPONSE_BYTES) {
             return true;
         }
         let mut shared = self.quota.shared();
@@ -214,14 +214,14 @@ impl Held {
     /// Resizes the reservation to the length of `data`, even if that exceeds the quota, and holds
     /// it until `data` is dropped.
     pub fn keep(mut self, data: Bytes) -> Bytes {
-        let bytes = if data.len() <= SMALL { 0 } else { data.len() };
-        self.quota.shared().budget.take(bytes);
-        self.give_back();
+        let bytes = if data.len() <= SMALL_RESPONSE_BYTES { 0 } else { data.len() };
+        self.quota.shared().budget.force_reserve(bytes);
+        self.release();
         if bytes == 0 {
             return data;
         }
         self.bytes = bytes;
-        self.until_gone(data)
+        self.attach(data)
     }
 
     /// Returns the number of reserved bytes.
@@ -231,44 +231,44 @@ impl Held {
 
     /// Holds the entire reservation until `data`, a part of the response, is dropped.
     pub fn keep_with(self, data: Bytes) -> Bytes {
-        if self.bytes == 0 { data } else { self.until_gone(data) }
+        if self.bytes == 0 { data } else { self.attach(data) }
     }
 
-    fn until_gone(mut self, data: Bytes) -> Bytes {
-        let leaving = self.connection.take().map(|connection| {
-            let known = Arc::downgrade(&connection);
-            let (leaving, is_new) = Leaving::new(connection, self.bytes);
+    fn attach(mut self, data: Bytes) -> Bytes {
+        let unsent = self.connection.take().map(|connection| {
+            let weak = Arc::downgrade(&connection);
+            let (unsent, is_new) = Unsent::new(connection, self.bytes);
             if is_new {
-                self.quota.shared().meet(known);
+                self.quota.shared().register(weak);
             }
-            leaving
+            unsent
         });
-        Bytes::from_owner(Kept { data, _held: self, _leaving: leaving })
+        Bytes::from_owner(ChargedBytes { data, _held: self, _unsent: unsent })
     }
 
-    fn give_back(&mut self) {
+    fn release(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         if 0 < bytes {
             let mut shared = self.quota.shared();
-            let granted = shared.budget.give_back(bytes);
+            let granted = shared.budget.release(bytes);
             self.quota.grant(shared, granted);
         }
     }
 }
 
-impl Drop for Held {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        self.give_back();
+        self.release();
     }
 }
 
-struct Kept {
+struct ChargedBytes {
     data: Bytes,
-    _held: Held,
-    _leaving: Option<Leaving>,
+    _held: Reservation,
+    _unsent: Option<Unsent>,
 }
 
-impl AsRef<[u8]> for Kept {
+impl AsRef<[u8]> for ChargedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
@@ -276,56 +276,57 @@ impl AsRef<[u8]> for Kept {
 
 /// A shared reservation that grows while a response is being built. Clones share the reservation.
 #[derive(Clone, Debug)]
-pub struct Growth(Arc<Mutex<Growing>>);
+pub struct SharedReservation(Arc<Mutex<SharedReservationState>>);
 
 #[derive(Debug)]
-struct Growing {
-    held: Held,
+struct SharedReservationState {
+    held: Reservation,
     /// The requested size, if the last attempt to grow failed.
-    lacks: Option<usize>,
+    denied_bytes: Option<usize>,
 }
 
-impl Growth {
+impl SharedReservation {
     /// Wraps an existing reservation.
-    pub fn new(held: Held) -> Growth {
-        Growth(Arc::new(Mutex::new(Growing { held, lacks: None })))
+    pub fn new(held: Reservation) -> SharedReservation {
+        SharedReservation(Arc::new(Mutex::new(SharedReservationState { held, denied_bytes: None })))
     }
 
     /// Grows the reservation to `bytes` in total. Returns false if the quota is exhausted, in which
     /// case the caller must abandon the response.
     pub fn grow(&self, bytes: usize) -> bool {
-        let mut growing = self.growing();
-        let has_room = growing.held.grow(bytes);
-        growing.lacks = (!has_room).then_some(bytes);
-        has_room
+        let mut state = self.state();
+        let granted = state.held.grow(bytes);
+        state.denied_bytes = (!granted).then_some(bytes);
+        granted
     }
 
     /// Returns [`grow`](SharedReservation::grow) as a closure, for use by a read meter.
-    pub fn room(&self) -> impl Fn(usize) -> bool + Send + Sync + 'static {
+    pub fn grow_fn(&self) -> impl Fn(usize) -> bool + Send + Sync + 'static {
         let growth = self.clone();
         move |bytes| growth.grow(bytes)
     }
 
     /// Returns the requested size if the last attempt to grow failed.
-    pub fn lacks(&self) -> Option<usize> {
-        self.growing().lacks
+    pub fn denied_bytes(&self) -> Option<usize> {
+        self.state().denied_bytes
     }
 
     /// Takes the reservation once the response is complete, leaving an empty one behind.
-    pub fn end(&self) -> Held {
-        let mut growing = self.growing();
-        let nothing = growing.held.quota.begin();
-        std::mem::replace(&mut growing.held, nothing)
+    pub fn take(&self) -> Reservation {
+        let mut state = self.state();
+        let empty = state.held.quota.begin();
+        std::mem::replace(&mut state.held, empty)
     }
 
-    fn growing(&self) -> MutexGuard<'_, Growing> {
+    fn state(&self) -> MutexGuard<'_, SharedReservationState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn too_large(bytes_max: usize) -> Error {
     Error::InvalidRequest(format!(
-        "response exceeds the total response memory quota of {bytes_max} bytes (server.end-point-memory-quota): request less data at a time"
+        "response exceeds the total response memory quota of {bytes_max} bytes \
+         (server.end-point-memory-quota): request less data at a time"
     ))
 }
 
@@ -347,40 +348,43 @@ mod tests {
     const KIB: usize = 1 << 10;
 
     #[test]
-    fn answers_count_until_they_have_left_and_small_ones_never() {
+    fn large_responses_are_charged_until_dropped() {
         let quota = MemoryQuota::new(100 * KIB);
-        let (one, other) = (Growth::new(quota.begin()), Growth::new(quota.begin()));
-        assert!(one.grow(SMALL) && quota.held() == 0);
+        let (one, other) =
+            (SharedReservation::new(quota.begin()), SharedReservation::new(quota.begin()));
+        assert!(one.grow(SMALL_RESPONSE_BYTES) && quota.held() == 0);
         assert!(one.grow(60 * KIB) && other.grow(20 * KIB));
         assert!(!other.grow(50 * KIB));
-        assert_eq!(other.lacks(), Some(50 * KIB));
-        let answer = one.end().keep(vec![7; 30 * KIB].into());
+        assert_eq!(other.denied_bytes(), Some(50 * KIB));
+        let response = one.take().keep(vec![7; 30 * KIB].into());
         assert!(other.grow(50 * KIB));
         drop((one, other));
-        assert_eq!((quota.held(), answer.len()), (30 * KIB, 30 * KIB));
-        drop(answer);
+        assert_eq!((quota.held(), response.len()), (30 * KIB, 30 * KIB));
+        drop(response);
         assert_eq!(quota.held(), 0);
     }
 
     #[tokio::test]
-    async fn an_answer_without_room_waits_and_one_without_hope_is_refused() {
+    async fn response_waits_for_memory_unless_it_exceeds_quota() {
         let quota = MemoryQuota::new(100 * KIB);
         let mut cx = Context::from_waker(Waker::noop());
-        let gone = quota.count(vec![0; 80 * KIB].into());
-        let mut waits = pin!(quota.wait(50 * KIB));
-        assert!(waits.as_mut().poll(&mut cx).is_pending());
+        let in_flight = quota.charge(vec![0; 80 * KIB].into());
+        let mut waiter = pin!(quota.wait(50 * KIB));
+        assert!(waiter.as_mut().poll(&mut cx).is_pending());
         {
-            let mut gives_up = pin!(quota.wait(100 * KIB));
-            assert!(gives_up.as_mut().poll(&mut cx).is_pending());
+            let mut cancelled = pin!(quota.wait(100 * KIB));
+            assert!(cancelled.as_mut().poll(&mut cx).is_pending());
         }
-        drop(gone);
-        let Poll::Ready(Ok(held)) = waits.as_mut().poll(&mut cx) else { panic!("memory should have been granted") };
+        drop(in_flight);
+        let Poll::Ready(Ok(held)) = waiter.as_mut().poll(&mut cx) else {
+            panic!("memory should have been granted")
+        };
         assert_eq!(quota.held(), 100 * KIB, "a retry should reserve twice the size");
         drop(held);
         assert_eq!(quota.held(), 0);
-        let Poll::Ready(Err(refused)) = pin!(quota.wait(101 * KIB)).poll(&mut cx) else {
+        let Poll::Ready(Err(error)) = pin!(quota.wait(101 * KIB)).poll(&mut cx) else {
             panic!("a response larger than the quota should be rejected")
         };
-        assert!(matches!(refused, Error::InvalidRequest(_)), "{refused:?}");
+        assert!(matches!(error, Error::InvalidRequest(_)), "{error:?}");
     }
 }

@@ -10,17 +10,21 @@
 
 use std::sync::Arc;
 
-use proto::{Backlog, Entering, Need, Room};
+use proto::{Backlog, MemoryDemand, Permit, RequestQuota};
 use types::limits;
 
 use super::{Connection, MemoryQuota, resident};
 
 /// Creates the admission control for requests. Received requests share `bytes_max` bytes, and their
 /// decoded forms share another `bytes_max`. Queued unary calls may buffer up to `backlog_bytes`.
-pub fn entering(bytes_max: usize, backlog_bytes: usize, answers: MemoryQuota) -> Entering {
-    let quotas = Arc::new(Quotas::new(bytes_max, answers));
+pub fn request_quota(
+    bytes_max: usize,
+    backlog_bytes: usize,
+    response_quota: MemoryQuota,
+) -> RequestQuota {
+    let quotas = Arc::new(Quotas::new(bytes_max, response_quota));
     let backlog = Backlog::new(backlog_bytes, limits::GRPC_REQUEST_WINDOW_BYTES as usize);
-    Entering::counted(backlog, move |need| Arc::clone(&quotas).room(need))
+    RequestQuota::counted(backlog, move |need| Arc::clone(&quotas).acquire(need))
 }
 
 struct Quotas {
@@ -32,35 +36,37 @@ struct Quotas {
     medium: MemoryQuota,
     /// Used to find and close connections whose clients do not read responses. Their stalled
     /// streams also hold request memory.
-    answers: MemoryQuota,
+    response_quota: MemoryQuota,
 }
 
 impl Quotas {
-    fn new(bytes_max: usize, answers: MemoryQuota) -> Quotas {
+    fn new(bytes_max: usize, response_quota: MemoryQuota) -> Quotas {
         let large = || [bytes_max, 1].map(MemoryQuota::new);
         let medium = MemoryQuota::new(bytes_max);
-        Quotas { bytes_max, received: large(), decoded: large(), medium, answers }
+        Quotas { bytes_max, received: large(), decoded: large(), medium, response_quota }
     }
 
-    async fn room(self: Arc<Self>, need: Need) -> Room {
+    async fn acquire(self: Arc<Self>, need: MemoryDemand) -> Permit {
         match need {
-            Need::Bytes(bytes) => self.large(&self.received, bytes).await,
-            Need::Fields(fields) => self.large(&self.decoded, fields * Need::FIELD_BYTES).await,
-            Need::Medium(bytes) => tokio::select! {
+            MemoryDemand::Bytes(bytes) => self.acquire_large(&self.received, bytes).await,
+            MemoryDemand::Fields(fields) => {
+                self.acquire_large(&self.decoded, fields * MemoryDemand::FIELD_BYTES).await
+            }
+            MemoryDemand::Medium(bytes) => tokio::select! {
                 biased;
-                Some(own) = Connection::own_room() => Box::new(own) as Room,
-                shared = self.medium.reserve(bytes, &self.answers) => Box::new(shared),
+                Some(permit) = Connection::dedicated_permit() => Box::new(permit) as Permit,
+                shared = self.medium.reserve(bytes, &self.response_quota) => Box::new(shared),
             },
         }
     }
 
-    async fn large(&self, [together, alone]: &[MemoryQuota; 2], bytes: usize) -> Room {
-        let quota = if bytes <= self.bytes_max / 4 { together } else { alone };
-        let room = quota.reserve(bytes, &self.answers).await;
+    async fn acquire_large(&self, [shared, exclusive]: &[MemoryQuota; 2], bytes: usize) -> Permit {
+        let quota = if bytes <= self.bytes_max / 4 { shared } else { exclusive };
+        let permit = quota.reserve(bytes, &self.response_quota).await;
         resident::pace(bytes).await;
         // Reading and processing a large request is slow, so move to the large-request pool.
-        runtime::aside::turn().await;
-        Box::new(room)
+        runtime::offload::enter_heavy().await;
+        Box::new(permit)
     }
 }
 
@@ -68,34 +74,35 @@ impl Quotas {
 mod tests {
     use futures_util::FutureExt as _;
 
-    use super::{super::LOOK, *};
+    use super::{super::STUCK_CHECK_INTERVAL, *};
 
-    const ALL: usize = 1 << 20;
+    const QUOTA_BYTES: usize = 1 << 20;
 
     #[tokio::test]
-    async fn a_flood_of_medium_requests_waits_and_other_connections_go_on() {
-        let quotas = Arc::new(Quotas::new(ALL, MemoryQuota::new(ALL)));
-        let at_once = |need| Arc::clone(&quotas).room(need).now_or_never();
-        let flood = async || -> Vec<Room> {
-            (0..100).map_while(|_| at_once(Need::Medium(ALL / 4))).collect()
+    async fn medium_request_flood_does_not_block_other_connections() {
+        let quotas = Arc::new(Quotas::new(QUOTA_BYTES, MemoryQuota::new(QUOTA_BYTES)));
+        let try_acquire = |need| Arc::clone(&quotas).acquire(need).now_or_never();
+        let flood = async || -> Vec<Permit> {
+            (0..100).map_while(|_| try_acquire(MemoryDemand::Medium(QUOTA_BYTES / 4))).collect()
         };
         let first = Connection::new().serve(flood()).await.unwrap();
         let second = Connection::new().serve(flood()).await.unwrap();
         assert_eq!((first.len(), second.len()), (1 + 4, 1));
-        assert!(at_once(Need::Bytes(ALL / 4)).is_some());
+        assert!(try_acquire(MemoryDemand::Bytes(QUOTA_BYTES / 4)).is_some());
         drop(first);
         assert_eq!(quotas.medium.held(), 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_waiting_request_ends_a_connection_that_takes_no_answers() {
-        let (requests, answers) = (MemoryQuota::new(ALL), MemoryQuota::new(ALL));
-        let room = requests.reserve(ALL, &answers).await;
+    async fn waiting_request_closes_stuck_connection() {
+        let (requests, response_quota) =
+            (MemoryQuota::new(QUOTA_BYTES), MemoryQuota::new(QUOTA_BYTES));
+        let permit = requests.reserve(QUOTA_BYTES, &response_quota).await;
         let stuck = Connection::new().serve(async {
-            let _held = (room, answers.count(vec![0; ALL / 2].into()));
-            tokio::time::sleep(60 * LOOK).await;
+            let _held = (permit, response_quota.charge(vec![0; QUOTA_BYTES / 2].into()));
+            tokio::time::sleep(60 * STUCK_CHECK_INTERVAL).await;
         });
-        let (served, room) = tokio::join!(stuck, requests.reserve(ALL, &answers));
-        assert_eq!((served, room.bytes(), answers.held()), (None, ALL, 0));
+        let (served, permit) = tokio::join!(stuck, requests.reserve(QUOTA_BYTES, &response_quota));
+        assert_eq!((served, permit.bytes(), response_quota.held()), (None, QUOTA_BYTES, 0));
     }
 }

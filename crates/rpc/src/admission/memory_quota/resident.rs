@@ -23,7 +23,7 @@ const BYTES_PER_PAUSE: usize = 256 << 10;
 const REGION_BYTES: u64 = 8 << 10;
 
 /// Splits into at most this many regions are always allowed. This covers size-based splits.
-const FEW_REGIONS: usize = 64;
+const SMALL_SPLIT_REGIONS: usize = 64;
 
 static LIMIT: OnceLock<ByteSize> = OnceLock::new();
 
@@ -42,20 +42,21 @@ pub fn resident_bytes() -> Option<u64> {
 
 /// Returns whether the process has enough memory for `count` more regions. Unlike requests, regions
 /// hold their memory indefinitely, so they must not use up the headroom.
-pub fn has_room_for_regions(count: usize) -> bool {
+pub fn has_memory_for_regions(count: usize) -> bool {
     let known = LIMIT.get().zip(resident_bytes());
-    known.is_none_or(|(limit, taken)| regions_fit(count, taken, *limit))
+    known.is_none_or(|(limit, resident)| regions_fit(count, resident, *limit))
 }
 
-fn regions_fit(count: usize, taken: u64, limit: ByteSize) -> bool {
+fn regions_fit(count: usize, resident: u64, limit: ByteSize) -> bool {
     let headroom = HEADROOM.min(limit.share(1, 4));
-    count <= FEW_REGIONS || taken + count as u64 * REGION_BYTES + headroom.0 <= limit.0
+    count <= SMALL_SPLIT_REGIONS || resident + count as u64 * REGION_BYTES + headroom.0 <= limit.0
 }
 
 /// Delays a request of size `bytes` while the process is near its RSS limit.
 pub(super) async fn pace(bytes: usize) {
     let Some(limit) = LIMIT.get() else { return };
-    pause_while(bytes, || resident_bytes().is_some_and(|taken| limit.0 < taken + HEADROOM.0)).await;
+    pause_while(bytes, || resident_bytes().is_some_and(|resident| limit.0 < resident + HEADROOM.0))
+        .await;
 }
 
 async fn pause_while(bytes: usize, is_near_limit: impl Fn() -> bool) {
@@ -74,18 +75,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_regions_are_made_only_while_headroom_stays() {
+    fn bulk_split_requires_memory_headroom() {
         let fit = |count, mib: u64| regions_fit(count, mib << 20, ByteSize::mib(256));
         assert!(fit(4096, 160) && !fit(4096, 161));
-        assert!(fit(FEW_REGIONS, 300) && !fit(FEW_REGIONS + 1, 300));
+        assert!(fit(SMALL_SPLIT_REGIONS, 300) && !fit(SMALL_SPLIT_REGIONS + 1, 300));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_waits_until_memory_is_freed_or_as_long_as_its_size_allows() {
+    async fn request_pauses_until_memory_is_freed_or_pause_limit() {
         for (freed_after, pauses) in [(0, 0), (3, 3), (1000, 8)] {
-            let began = Instant::now();
-            pause_while(8 * BYTES_PER_PAUSE, || began.elapsed() < freed_after * PAUSE).await;
-            assert_eq!(began.elapsed(), pauses * PAUSE);
+            let start = Instant::now();
+            pause_while(8 * BYTES_PER_PAUSE, || start.elapsed() < freed_after * PAUSE).await;
+            assert_eq!(start.elapsed(), pauses * PAUSE);
         }
     }
 }

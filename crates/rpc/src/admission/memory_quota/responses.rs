@@ -24,7 +24,7 @@ use tokio::{
 
 /// How long a client may go without reading while other requests wait for the memory of its
 /// responses. This is long enough to outlast a GC pause in the client.
-const PATIENCE: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     /// The connection that the current task is serving.
@@ -34,28 +34,28 @@ tokio::task_local! {
 /// The memory accounting state of one connection.
 #[derive(Debug)]
 pub struct Connection {
-    began: Instant,
+    start: Instant,
     /// When the client last read data or had nothing to read, in milliseconds since `start`.
-    moved_ms: AtomicU64,
+    last_progress_ms: AtomicU64,
     /// The total size of the unsent responses, in bytes.
-    waiting: AtomicUsize,
+    unsent_bytes: AtomicUsize,
     /// Whether the connection has been registered with the quota.
-    is_known: AtomicBool,
-    end: Notify,
+    is_registered: AtomicBool,
+    close: Notify,
     /// A permit for one medium-sized request outside the shared quota.
-    own_room: Arc<Semaphore>,
+    dedicated_permit: Arc<Semaphore>,
 }
 
 impl Connection {
     /// Creates the accounting for one connection.
     pub fn new() -> Arc<Connection> {
         Arc::new(Connection {
-            began: Instant::now(),
-            moved_ms: AtomicU64::new(0),
-            waiting: AtomicUsize::new(0),
-            is_known: AtomicBool::new(false),
-            end: Notify::new(),
-            own_room: Arc::new(Semaphore::new(1)),
+            start: Instant::now(),
+            last_progress_ms: AtomicU64::new(0),
+            unsent_bytes: AtomicUsize::new(0),
+            is_registered: AtomicBool::new(false),
+            close: Notify::new(),
+            dedicated_permit: Arc::new(Semaphore::new(1)),
         })
     }
 
@@ -66,80 +66,80 @@ impl Connection {
 
     /// Waits for the current connection's dedicated permit. Returns `None` if the task is not
     /// serving a connection.
-    pub(super) async fn own_room() -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&Connection::current()?.own_room).acquire_owned().await.ok()
+    pub(super) async fn dedicated_permit() -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&Connection::current()?.dedicated_permit).acquire_owned().await.ok()
     }
 
     /// Runs `served` as this connection's task. Returns `None` if the connection was closed to
     /// reclaim its memory.
     pub async fn serve<F: Future>(self: Arc<Self>, served: F) -> Option<F::Output> {
-        let own = Arc::clone(&self);
+        let connection_ref = Arc::clone(&self);
         let served = async move {
             tokio::select! {
                 served = served => Some(served),
-                () = own.end.notified() => None,
+                () = connection_ref.close.notified() => None,
             }
         };
         CONNECTION.scope(self, served).await
     }
 
     /// Closes the connection if it has unsent responses and the client has stopped reading.
-    pub(super) fn end_if_stuck(&self) {
-        let moved = Duration::from_millis(self.moved_ms.load(Ordering::Relaxed));
-        let is_stuck = PATIENCE <= self.began.elapsed().saturating_sub(moved);
-        if is_stuck && 0 < self.waiting.load(Ordering::Relaxed) {
-            self.end.notify_one();
+    pub(super) fn close_if_stuck(&self) {
+        let last_progress = Duration::from_millis(self.last_progress_ms.load(Ordering::Relaxed));
+        let is_stuck = STALL_TIMEOUT <= self.start.elapsed().saturating_sub(last_progress);
+        if is_stuck && 0 < self.unsent_bytes.load(Ordering::Relaxed) {
+            self.close.notify_one();
         }
     }
 
-    fn moves(&self) {
-        let now = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.moved_ms.store(now, Ordering::Relaxed);
+    fn record_progress(&self) {
+        let now = u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.last_progress_ms.store(now, Ordering::Relaxed);
     }
 }
 
 /// A guard that counts part of a response as unsent until it is dropped.
 #[derive(Debug)]
-pub(super) struct Leaving {
+pub(super) struct Unsent {
     connection: Arc<Connection>,
     bytes: usize,
 }
 
-impl Leaving {
+impl Unsent {
     /// Adds `bytes` to the connection's unsent total. Also returns whether the caller must register
     /// the connection with the quota.
-    pub(super) fn new(connection: Arc<Connection>, bytes: usize) -> (Leaving, bool) {
-        if connection.waiting.fetch_add(bytes, Ordering::Relaxed) == 0 {
-            connection.moves();
+    pub(super) fn new(connection: Arc<Connection>, bytes: usize) -> (Unsent, bool) {
+        if connection.unsent_bytes.fetch_add(bytes, Ordering::Relaxed) == 0 {
+            connection.record_progress();
         }
-        let is_new = !connection.is_known.swap(true, Ordering::Relaxed);
-        (Leaving { connection, bytes }, is_new)
+        let is_new = !connection.is_registered.swap(true, Ordering::Relaxed);
+        (Unsent { connection, bytes }, is_new)
     }
 }
 
-impl Drop for Leaving {
+impl Drop for Unsent {
     fn drop(&mut self) {
-        self.connection.waiting.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.connection.unsent_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 /// A socket wrapper that records progress on the connection whenever a write succeeds.
 #[derive(Debug)]
-pub(crate) struct Watched<S> {
+pub(crate) struct ProgressStream<S> {
     pub stream: S,
     pub connection: Arc<Connection>,
 }
 
-impl<S: Unpin> Watched<S> {
-    fn note(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+impl<S: Unpin> ProgressStream<S> {
+    fn record_write(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if matches!(written, Poll::Ready(Ok(1..))) {
-            self.connection.moves();
+            self.connection.record_progress();
         }
         written
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ProgressStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -149,14 +149,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ProgressStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.note(written)
+        self.record_write(written)
     }
 
     fn poll_write_vectored(
@@ -165,7 +165,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bytes);
-        self.note(written)
+        self.record_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -186,31 +186,31 @@ mod tests {
     use super::{super::MemoryQuota, *};
 
     #[tokio::test(start_paused = true)]
-    async fn who_takes_nothing_loses_the_memory_that_another_one_waits_for() {
+    async fn stuck_client_is_closed_but_slow_client_is_not() {
         let quota = MemoryQuota::new(1 << 20);
-        let connection = |quota: MemoryQuota, moves: bool| async move {
+        let connection = |quota: MemoryQuota, is_reading: bool| async move {
             let connection = Connection::new();
-            let own = Arc::clone(&connection);
+            let connection_ref = Arc::clone(&connection);
             let served = async move {
-                let _answer = quota.count(vec![0; 1 << 19].into());
+                let _response = quota.charge(vec![0; 1 << 19].into());
                 for _ in 0..30 {
                     tokio::time::sleep(Duration::from_secs(1)).await;
-                    if moves {
-                        own.moves();
+                    if is_reading {
+                        connection_ref.record_progress();
                     }
                 }
             };
-            let began = Instant::now();
-            (connection.serve(served).await, began.elapsed().as_secs())
+            let start = Instant::now();
+            (connection.serve(served).await, start.elapsed().as_secs())
         };
         let (stuck, slow) = (connection(quota.clone(), false), connection(quota.clone(), true));
-        let waits = async {
+        let waiter = async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            let began = Instant::now();
+            let start = Instant::now();
             quota.wait(1 << 18).await.unwrap();
-            began.elapsed()
+            start.elapsed()
         };
-        let (stuck, slow, waited) = tokio::join!(stuck, slow, waits);
+        let (stuck, slow, waited) = tokio::join!(stuck, slow, waiter);
         assert!(stuck.0.is_none() && stuck.1 < 10, "{stuck:?}");
         assert_eq!(slow, (Some(()), 30), "a slow client must not be disconnected");
         assert!(waited < Duration::from_secs(10), "{waited:?}");

@@ -8,7 +8,7 @@
 //! expire the record like any other barrier.
 
 use rpc::{auth::Role, net::acceptor::Caller};
-use scheduler::{Answer, Error, Now, Scheduler, ServiceSafePoint};
+use scheduler::{Error, Now, Response, Scheduler, ServiceSafePoint};
 use tonic::{Request, Status};
 use types::{Code, TimeStamp, limits::SERVICE_ID_BYTES_MAX};
 
@@ -56,13 +56,14 @@ impl PdService {
     pub(super) async fn change_barrier<T>(
         &self,
         change: BarrierChange<'_>,
-        apply: impl FnOnce(&mut Scheduler, Now, i64) -> Result<Answer<T>, Error>,
+        apply: impl FnOnce(&mut Scheduler, Now, i64) -> Result<Response<T>, Error>,
     ) -> Result<Result<T, Error>, Status> {
         if let Some(caller) = &change.caller {
-            if let Some(space) = caller.space() {
+            if let Some(scope) = caller.scope() {
                 let (name, code) = (caller.name().unwrap_or_default(), Code::RoleMissing);
-                return Err(caller.refuse(format!(
-                    "cannot change a GC barrier: it applies to all keys, but {name} may access only {space} [{code}]"
+                return Err(caller.reject(format!(
+                    "cannot change a GC barrier: it applies to all keys, but {name} may access \
+                     only {scope} [{code}]"
                 )));
             }
             if change.id == GC_WORKER || change.id.starts_with(OWNER_RECORD.as_bytes()) {
@@ -73,16 +74,16 @@ impl PdService {
             let before = scheduler.gc_state(now)?;
             let ttl_seconds = match change.allowed_ttl(&before.value.barriers) {
                 Ok(ttl_seconds) => ttl_seconds,
-                Err(why) => return Ok(Answer { value: Err(why), after: before.after }),
+                Err(why) => return Ok(Response { value: Err(why), after: before.after }),
             };
             let applied = apply(scheduler, now, ttl_seconds)?;
             change.update_owner_records(scheduler, now, &before.value.barriers)?;
-            Ok(Answer { value: Ok(applied.value), after: scheduler.gc_state(now)?.after })
+            Ok(Response { value: Ok(applied.value), after: scheduler.gc_state(now)?.after })
         });
         match changed.await {
             Ok(Ok(value)) => Ok(Ok(value)),
             Ok(Err(why)) => Err(match &change.caller {
-                Some(caller) => caller.refuse(why),
+                Some(caller) => caller.reject(why),
                 None => Status::permission_denied(why),
             }),
             Err(error) => Ok(Err(error)),
@@ -126,12 +127,14 @@ impl BarrierChange<'_> {
         };
         match owner {
             None => Ok(self.ttl_seconds),
-            // Any writer may extend a barrier, so that a backup can be resumed with another certificate.
+            // Any writer may extend a barrier, so that a backup can be resumed with another
+            // certificate.
             Some(_) if self.ttl_seconds > 0 && self.at == barrier.safe_point => {
                 Ok(self.ttl_seconds.max(barrier.ttl_seconds))
             }
             Some(owner) => Err(format!(
-                "{} cannot move or remove the GC barrier {}: it belongs to {owner}, so the admin role is required [{}]",
+                "{} cannot move or remove the GC barrier {}: it belongs to {owner}, so the admin \
+                 role is required [{}]",
                 caller.name().unwrap_or_default(),
                 types::key::display(self.id),
                 Code::RoleMissing,

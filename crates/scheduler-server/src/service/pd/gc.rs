@@ -8,7 +8,7 @@
 //! Safe points never move backwards, so no caller may advance one past the current timestamp.
 
 use proto::pdpb::{self, keyspace_scope::Keyspace};
-use scheduler::{Advanced, Error, GcState, Now, Scheduler, ServiceSafePoint};
+use scheduler::{Error, GcState, Now, SafePointAdvance, Scheduler, ServiceSafePoint};
 use tonic::{Request, Status};
 use types::TimeStamp;
 
@@ -42,7 +42,7 @@ impl PdService {
         let found = self.scheduler.run(|scheduler, now| {
             let (state, keyspaces) = (scheduler.gc_state(now)?, scheduler.all_keyspaces(0, 0));
             let after = state.after.max(keyspaces.after);
-            Ok(scheduler::Answer { value: (state.value, keyspaces.value), after })
+            Ok(scheduler::Response { value: (state.value, keyspaces.value), after })
         });
         let (header, (state, keyspaces)) = self.split(found.await)?;
         // Keyspaces have no GC state of their own.
@@ -64,8 +64,8 @@ impl PdService {
     ) -> Result<pdpb::AdvanceTxnSafePointResponse, Status> {
         self.check(&request.header)?;
         let target = TimeStamp(request.target);
-        let (header, Advanced { old, new, blocker }) = self
-            .collect_in(&request.keyspace_scope, target, move |scheduler, now| {
+        let (header, SafePointAdvance { old, new, blocker }) = self
+            .advance_safe_point(&request.keyspace_scope, target, move |scheduler, now| {
                 scheduler.advance_txn_safe_point(now, target)
             })
             .await?;
@@ -87,8 +87,8 @@ impl PdService {
     ) -> Result<pdpb::AdvanceGcSafePointResponse, Status> {
         self.check(&request.header)?;
         let target = TimeStamp(request.target);
-        let (header, Advanced { old, new, .. }) = self
-            .collect_in(&request.keyspace_scope, target, move |scheduler, now| {
+        let (header, SafePointAdvance { old, new, .. }) = self
+            .advance_safe_point(&request.keyspace_scope, target, move |scheduler, now| {
                 scheduler.advance_gc_safe_point(now, target)
             })
             .await?;
@@ -106,9 +106,9 @@ impl PdService {
         let change = BarrierChange { caller, id, ttl_seconds: request.ttl_seconds, at };
         let put = self.change_barrier(change, |scheduler, now, ttl| {
             let barrier = scheduler.put_gc_barrier(now, id, ttl, at)?;
-            Ok(scheduler::Answer { value: Some(barrier.value), after: barrier.after })
+            Ok(scheduler::Response { value: Some(barrier.value), after: barrier.after })
         });
-        let (header, barrier) = self.or_in_header(put.await?)?;
+        let (header, barrier) = self.split_invalid_in_header(put.await?)?;
         let new_barrier_info = barrier.map(barrier_to_proto);
         Ok(pdpb::SetGcBarrierResponse { header, new_barrier_info })
     }
@@ -124,7 +124,7 @@ impl PdService {
         let removed = self
             .change_barrier(change, |scheduler, now, _| scheduler.remove_gc_barrier(now, id))
             .await?;
-        let (header, removed) = self.or_in_header(removed)?;
+        let (header, removed) = self.split_invalid_in_header(removed)?;
         let deleted_barrier_info = removed.map(barrier_to_proto);
         Ok(pdpb::DeleteGcBarrierResponse { header, deleted_barrier_info })
     }
@@ -174,40 +174,47 @@ impl PdService {
             return Ok(());
         }
         let detail = format!(
-            "cannot move a safe point to {target}: that is in the future, and the current timestamp is {now}"
+            "cannot move a safe point to {target}: that is in the future, and the current \
+             timestamp is {now}"
         );
         Err(Error::Invalid { detail })
     }
 
     /// Advances a cluster-wide safe point. Rejects keyspace-scoped requests.
-    async fn collect_in(
+    async fn advance_safe_point(
         &self,
         scope: &Option<pdpb::KeyspaceScope>,
         target: TimeStamp,
-        advance: impl FnOnce(&mut Scheduler, Now) -> Result<scheduler::Answer<Advanced>, Error>
+        advance: impl FnOnce(
+            &mut Scheduler,
+            Now,
+        ) -> Result<scheduler::Response<SafePointAdvance>, Error>
         + Send
         + 'static,
-    ) -> Result<(Option<pdpb::ResponseHeader>, Advanced), Status> {
+    ) -> Result<(Option<pdpb::ResponseHeader>, SafePointAdvance), Status> {
         if let Some(id) = keyspace(scope) {
             let why = format!("keyspace {id} does not support keyspace-level GC");
-            return Ok((self.failed(pdpb::ErrorType::Unknown, why), Advanced::default()));
+            return Ok((
+                self.error_header(pdpb::ErrorType::Unknown, why),
+                SafePointAdvance::default(),
+            ));
         }
         let advanced = async {
             self.check_not_future(target).await?;
             self.scheduler.run(advance).await
         };
-        self.or_in_header(advanced.await)
+        self.split_invalid_in_header(advanced.await)
     }
 
     /// Splits a result into a response header and a payload. Unlike in PD's older RPCs, an invalid
     /// request is reported in the header instead of as a gRPC status.
-    fn or_in_header<T: Default>(
+    fn split_invalid_in_header<T: Default>(
         &self,
         result: Result<T, Error>,
     ) -> Result<(Option<pdpb::ResponseHeader>, T), Status> {
         match result {
             Err(error @ Error::Invalid { .. }) => {
-                let header = self.failed(pdpb::ErrorType::Unknown, error.to_string());
+                let header = self.error_header(pdpb::ErrorType::Unknown, error.to_string());
                 Ok((header, T::default()))
             }
             result => self.split(result),

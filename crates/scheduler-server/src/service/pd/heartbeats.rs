@@ -21,13 +21,13 @@ use futures_util::{
 };
 use proto::pdpb::{self, RegionHeartbeatResponse};
 use rpc::convert;
-use scheduler::{Answer, Error, LogPosition, Order, Scheduler, SchedulerHandle};
+use scheduler::{DispatchedStep, Error, LogPosition, Response, Scheduler, SchedulerHandle};
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, codegen::BoxStream};
 use types::{
     StoreId,
-    limits::{ORDERS_OF_STORE_WAITING_MAX, REGION_HEARTBEATS_WAITING_MAX},
+    limits::{REGION_HEARTBEATS_WAITING_MAX, STORE_OPERATOR_STEPS_WAITING_MAX},
 };
 
 use super::{PdService, error_type, messages::region_info_from_proto, status};
@@ -38,19 +38,19 @@ type Item = Result<RegionHeartbeatResponse, Status>;
 /// The heartbeat streams of all stores. Clones share state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Streams {
-    inside: Arc<Mutex<Inside>>,
+    inner: Arc<Mutex<Inner>>,
 }
 
 #[derive(Debug, Default)]
-struct Inside {
+struct Inner {
     /// Number of streams opened so far.
     opened: u64,
-    by_store: BTreeMap<StoreId, Arc<Outlet>>,
+    by_store: BTreeMap<StoreId, Arc<StreamSender>>,
 }
 
 /// The sending side of a stream.
 #[derive(Debug)]
-struct Outlet {
+struct StreamSender {
     /// Sequence number of the stream. Newer streams have higher numbers.
     number: u64,
     queue: mpsc::Sender<Item>,
@@ -60,66 +60,66 @@ struct Outlet {
 
 /// A guard for an open stream. Dropping it unbinds the stream from its store.
 #[derive(Debug)]
-struct Open {
+struct StreamGuard {
     streams: Streams,
     scheduler: SchedulerHandle,
-    outlet: Arc<Outlet>,
+    sender: Arc<StreamSender>,
 }
 
 impl Streams {
-    fn open(&self, scheduler: SchedulerHandle) -> (Open, mpsc::Receiver<Item>) {
-        let (queue, said) = mpsc::channel(ORDERS_OF_STORE_WAITING_MAX);
-        let mut inside = self.lock();
-        inside.opened += 1;
-        let outlet = Outlet { number: inside.opened, queue, replaced: Notify::new() };
-        (Open { streams: self.clone(), scheduler, outlet: Arc::new(outlet) }, said)
+    fn open(&self, scheduler: SchedulerHandle) -> (StreamGuard, mpsc::Receiver<Item>) {
+        let (queue, responses) = mpsc::channel(STORE_OPERATOR_STEPS_WAITING_MAX);
+        let mut inner = self.lock();
+        inner.opened += 1;
+        let sender = StreamSender { number: inner.opened, queue, replaced: Notify::new() };
+        (StreamGuard { streams: self.clone(), scheduler, sender: Arc::new(sender) }, responses)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inside> {
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Open {
+impl StreamGuard {
     /// Binds the stream to `store`, so that it receives the store's operator steps. Does nothing if
     /// a newer stream is already bound.
     fn bind(&self, store: StoreId) {
-        let mut inside = self.streams.lock();
-        match inside.by_store.get(&store) {
-            Some(bound) if self.outlet.number <= bound.number => return,
+        let mut inner = self.streams.lock();
+        match inner.by_store.get(&store) {
+            Some(bound) if self.sender.number <= bound.number => return,
             Some(older) => older.replaced.notify_one(),
             None => {}
         }
-        inside.by_store.insert(store, Arc::clone(&self.outlet));
+        inner.by_store.insert(store, Arc::clone(&self.sender));
         // Notify the scheduler while holding the lock, here and in `drop`, so that it sees streams
         // opening and closing in the right order.
-        self.tell(move |scheduler| scheduler.store_is_back(store));
+        self.update_scheduler(move |scheduler| scheduler.store_stream_opened(store));
     }
 
     /// Applies an in-memory update to the scheduler. Failures are ignored, because a stopped
     /// scheduler does not need the update.
-    fn tell(&self, what: impl FnOnce(&mut Scheduler)) {
+    fn update_scheduler(&self, update: impl FnOnce(&mut Scheduler)) {
         drop(self.scheduler.submit(|scheduler, _| {
-            what(scheduler);
-            Ok(Answer { value: (), after: LogPosition::default() })
+            update(scheduler);
+            Ok(Response { value: (), after: LogPosition::default() })
         }));
     }
 }
 
-impl Drop for Open {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
-        let own = self.outlet.number;
-        self.streams.lock().by_store.retain(|&store, outlet| {
-            let is_other = outlet.number != own;
+        let own = self.sender.number;
+        self.streams.lock().by_store.retain(|&store, sender| {
+            let is_other = sender.number != own;
             if !is_other {
-                self.tell(move |scheduler| scheduler.store_hung_up(store));
+                self.update_scheduler(move |scheduler| scheduler.store_stream_closed(store));
             }
             is_other
         });
     }
 }
 
-impl Outlet {
+impl StreamSender {
     /// Queues an item, or drops it if the queue is full or the stream is closed.
     fn offer(&self, item: Item) {
         let _ = self.queue.try_send(item);
@@ -135,11 +135,11 @@ impl PdService {
         &self,
         reports: BoxStream<pdpb::RegionHeartbeatRequest>,
     ) -> BoxStream<RegionHeartbeatResponse> {
-        let (open, said) = self.streams.open(self.scheduler.clone());
+        let (open, responses) = self.streams.open(self.scheduler.clone());
         // Use a separate task, so that heartbeats are processed even if the store is not reading
         // responses.
-        tokio::spawn(self.clone().take_reports(reports, open));
-        Box::pin(ReceiverStream::new(said))
+        tokio::spawn(self.clone().process_heartbeats(reports, open));
+        Box::pin(ReceiverStream::new(responses))
     }
 
     /// Sends operator steps to the stores of their region leaders, without waiting for the next
@@ -147,50 +147,54 @@ impl PdService {
     ///
     /// # Errors
     /// Fails if this member is not the leader or has stopped.
-    pub(crate) async fn push_orders(&self) -> Result<(), Error> {
-        for order in self.scheduler.take_orders().await? {
-            let outlet = self.streams.lock().by_store.get(&order.leader.store_id).cloned();
-            if let Some(outlet) = outlet {
-                outlet.offer(Ok(self.order_to_proto(order)));
+    pub(crate) async fn push_operator_steps(&self) -> Result<(), Error> {
+        for step in self.scheduler.take_dispatched_steps().await? {
+            let sender = self.streams.lock().by_store.get(&step.leader.store_id).cloned();
+            if let Some(sender) = sender {
+                sender.offer(Ok(self.step_to_response(step)));
             }
         }
         Ok(())
     }
 
-    async fn take_reports(self, reports: BoxStream<pdpb::RegionHeartbeatRequest>, open: Open) {
+    async fn process_heartbeats(
+        self,
+        reports: BoxStream<pdpb::RegionHeartbeatRequest>,
+        open: StreamGuard,
+    ) {
         let open = Arc::new(open);
-        let outlet = Arc::clone(&open.outlet);
-        let taken = reports.map(|report| self.take_report(report, &open));
-        let mut taken = std::pin::pin!(taken.buffered(REGION_HEARTBEATS_WAITING_MAX));
+        let sender = Arc::clone(&open.sender);
+        let results = reports.map(|report| self.process_heartbeat(report, &open));
+        let mut results = std::pin::pin!(results.buffered(REGION_HEARTBEATS_WAITING_MAX));
         let mut deposed = std::pin::pin!(self.scheduler.deposed());
         let last = loop {
-            let answer = tokio::select! {
-                answer = taken.next() => answer,
-                () = outlet.queue.closed() => break None,
+            let result = tokio::select! {
+                result = results.next() => result,
+                () = sender.queue.closed() => break None,
                 // Stores then find the new leader and report all their regions to it.
                 error = &mut deposed => break Some(Err(status(error))),
-                () = outlet.replaced.notified() => {
+                () = sender.replaced.notified() => {
                     break Some(Err(Status::aborted("heartbeat stream replaced by a newer stream from the same store")));
                 }
             };
-            match answer {
+            match result {
                 Some(Ok(None)) => {}
-                Some(Ok(Some(said))) => outlet.offer(Ok(said)),
+                Some(Ok(Some(response))) => sender.offer(Ok(response)),
                 Some(Err(last)) => break Some(last),
                 None => break None,
             }
         };
         if let Some(last) = last {
-            outlet.offer(last);
+            sender.offer(last);
         }
     }
 
     /// Submits one heartbeat immediately. The returned future yields the response, if any, once the
     /// state behind it is durable. An `Err` holds the final item of the stream.
-    fn take_report(
+    fn process_heartbeat(
         &self,
         report: Result<pdpb::RegionHeartbeatRequest, Status>,
-        open: &Arc<Open>,
+        open: &Arc<StreamGuard>,
     ) -> BoxFuture<'static, Result<Option<RegionHeartbeatResponse>, Item>> {
         let checked = report.and_then(|report| self.check(&report.header).map(|()| report));
         let report = match checked {
@@ -199,46 +203,51 @@ impl PdService {
         };
         let region_id = report.region.as_ref().map_or(0, |region| region.id);
         let target_peer = report.leader;
-        let refused = move |header| RegionHeartbeatResponse { header, region_id, target_peer, ..RegionHeartbeatResponse::default() };
+        let error_response = move |header| RegionHeartbeatResponse {
+            header,
+            region_id,
+            target_peer,
+            ..RegionHeartbeatResponse::default()
+        };
         let Some(leader) = target_peer else {
             // Only leaders send heartbeats. A heartbeat without a leader comes from a peer that is
             // stepping down.
             return ready(Ok(None)).boxed();
         };
         if report.region.is_none() && leader.id == 0 {
-            return self.greet(StoreId(leader.store_id), open);
+            return self.identify_stream(StoreId(leader.store_id), open);
         }
         let Some(info) = region_info_from_proto(report) else {
             let message = "invalid region heartbeat: the region is missing";
-            let refusal = refused(self.failed(pdpb::ErrorType::Unknown, message));
-            return ready(Ok(Some(refusal))).boxed();
+            let response = error_response(self.error_header(pdpb::ErrorType::Unknown, message));
+            return ready(Ok(Some(response))).boxed();
         };
-        let order = self.scheduler.submit(move |scheduler, _| scheduler.region_heartbeat(info));
+        let step = self.scheduler.submit(move |scheduler, _| scheduler.region_heartbeat(info));
         let (this, open) = (self.clone(), Arc::clone(open));
         async move {
-            let error = match order.await {
-                Ok(order) => {
+            let error = match step.await {
+                Ok(step) => {
                     open.bind(StoreId(leader.store_id));
-                    return Ok(order.map(|order| this.order_to_proto(order)));
+                    return Ok(step.map(|step| this.step_to_response(step)));
                 }
                 Err(error) => error,
             };
             let kind = error_type(&error);
-            let refusal = refused(this.failed(kind, status(error).message()));
+            let response = error_response(this.error_header(kind, status(error).message()));
             match kind {
                 // End the stream, because a cluster without stores has no regions to report.
-                pdpb::ErrorType::NotBootstrapped => Err(Ok(refusal)),
-                _ => Ok(Some(refusal)),
+                pdpb::ErrorType::NotBootstrapped => Err(Ok(response)),
+                _ => Ok(Some(response)),
             }
         }
         .boxed()
     }
 
     /// Handles the region-less heartbeat with which a store identifies its stream.
-    fn greet(
+    fn identify_stream(
         &self,
         store: StoreId,
-        open: &Arc<Open>,
+        open: &Arc<StreamGuard>,
     ) -> BoxFuture<'static, Result<Option<RegionHeartbeatResponse>, Item>> {
         let known = self.scheduler.submit(move |scheduler, _| scheduler.get_store(store));
         let open = Arc::clone(open);
@@ -251,7 +260,7 @@ impl PdService {
         .boxed()
     }
 
-    fn order_to_proto(&self, order: Order) -> RegionHeartbeatResponse {
-        RegionHeartbeatResponse { header: self.header(), ..convert::order_to_proto(order) }
+    fn step_to_response(&self, step: DispatchedStep) -> RegionHeartbeatResponse {
+        RegionHeartbeatResponse { header: self.header(), ..convert::operator_step_to_proto(step) }
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use proto::pdpb;
-use scheduler::{Answer, Error, RegionInfo, Scheduler};
+use scheduler::{Error, RegionInfo, Response, Scheduler};
 use tonic::{Status, metadata::MetadataMap};
 
 use super::{PdService, status};
@@ -15,25 +15,25 @@ use super::{PdService, status};
 pub(crate) const ALLOW_FOLLOWER: &str = "pd-allow-follower-handle";
 
 /// The result of a region lookup.
-pub(super) trait Found: Default + Send + 'static {
+pub(super) trait Lookup: Default + Send + 'static {
     /// Returns true if the result is usable: it contains regions, and each has a known leader.
-    fn is_whole(&self) -> bool;
+    fn is_complete(&self) -> bool;
 }
 
-impl Found for Option<Arc<RegionInfo>> {
-    fn is_whole(&self) -> bool {
+impl Lookup for Option<Arc<RegionInfo>> {
+    fn is_complete(&self) -> bool {
         self.as_ref().is_some_and(|info| info.leader.is_some())
     }
 }
 
-impl Found for Vec<Arc<RegionInfo>> {
-    fn is_whole(&self) -> bool {
+impl Lookup for Vec<Arc<RegionInfo>> {
+    fn is_complete(&self) -> bool {
         !self.is_empty() && self.iter().all(|info| info.leader.is_some())
     }
 }
 
-impl Found for pdpb::QueryRegionResponse {
-    fn is_whole(&self) -> bool {
+impl Lookup for pdpb::QueryRegionResponse {
+    fn is_complete(&self) -> bool {
         let mut ids = self.key_id_map.iter().chain(&self.prev_key_id_map);
         ids.all(|id| *id != 0)
             && !self.regions_by_id.is_empty()
@@ -41,36 +41,36 @@ impl Found for pdpb::QueryRegionResponse {
     }
 }
 
-type FoundOrNot<T> = Result<(Option<pdpb::ResponseHeader>, T), Status>;
+type LookupResult<T> = Result<(Option<pdpb::ResponseHeader>, T), Status>;
 
 impl PdService {
     /// Looks up regions. A follower serves the lookup only if the request's `metadata` allows it.
-    pub(super) async fn find<T: Found>(
+    pub(super) async fn find<T: Lookup>(
         &self,
         metadata: &MetadataMap,
-        find: impl Fn(&Scheduler) -> Result<Answer<T>, Error> + Send + 'static,
-    ) -> FoundOrNot<T> {
+        find: impl Fn(&Scheduler) -> Result<Response<T>, Error> + Send + 'static,
+    ) -> LookupResult<T> {
         if metadata.contains_key(ALLOW_FOLLOWER) {
-            self.find_here(find).await
+            self.find_locally(find).await
         } else {
             self.split(self.scheduler.run(move |scheduler, _| find(scheduler)).await)
         }
     }
 
     /// Looks up regions in this member's state, even if it is a follower.
-    pub(super) async fn find_here<T: Found>(
+    pub(super) async fn find_locally<T: Lookup>(
         &self,
-        find: impl Fn(&Scheduler) -> Result<Answer<T>, Error> + Send + 'static,
-    ) -> FoundOrNot<T> {
-        if self.scheduler.check_leads().is_ok() {
+        find: impl Fn(&Scheduler) -> Result<Response<T>, Error> + Send + 'static,
+    ) -> LookupResult<T> {
+        if self.scheduler.check_leader().is_ok() {
             return self.split(self.scheduler.run(move |scheduler, _| find(scheduler)).await);
         }
-        let known = self.scheduler.look(|member| find(member.state())).map_err(status)?;
+        let known = self.scheduler.inspect(|member| find(member.state())).map_err(status)?;
         Ok(match known {
-            Ok(Answer { value, .. }) if value.is_whole() => (self.header(), value),
+            Ok(Response { value, .. }) if value.is_complete() => (self.header(), value),
             _ => {
                 let message = "region not found in cache";
-                (self.failed(pdpb::ErrorType::RegionNotFound, message), T::default())
+                (self.error_header(pdpb::ErrorType::RegionNotFound, message), T::default())
             }
         })
     }

@@ -15,13 +15,13 @@ use super::{PdService, status};
 use crate::members::DIAL_TIMEOUT;
 
 /// Timeout for a member to confirm that it is the leader.
-const ANSWER_MAX: Duration = Duration::from_millis(500);
+const LEADER_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Delay before asking an unconfirmed leader again. A leader change ends the delay early.
-const PAUSE: Duration = Duration::from_millis(50);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A cached channel to the leader, along with the leader's address.
-pub(super) type Way = Arc<Mutex<Option<(String, Channel)>>>;
+pub(super) type LeaderChannel = Arc<Mutex<Option<(String, Channel)>>>;
 
 /// A scheduler member as reported to clients.
 #[derive(Clone, Debug)]
@@ -58,25 +58,25 @@ impl PdService {
     /// Returns all members and the leader, waiting up to `max_wait` for a leader that confirms its
     /// own leadership. Clients may give up if they are sent to a member that has just died, or that
     /// has restarted and is no longer the leader.
-    pub(crate) async fn members_within(&self, patience: Duration) -> Result<Members, Status> {
+    pub(crate) async fn members_within(&self, max_wait: Duration) -> Result<Members, Status> {
         let mut leadership = self.scheduler.leadership();
-        let found = timeout(patience, async {
+        let found = timeout(max_wait, async {
             loop {
-                if leadership.wait_for(|leadership| leadership.is_located).await.is_err() {
+                if leadership.wait_for(|leadership| leadership.has_leader_address).await.is_err() {
                     return self.members();
                 }
                 let members = self.members()?;
-                let serves = leadership.borrow().serves;
+                let serves = leadership.borrow().is_serving;
                 // A newly elected leader rejects clients until it has caught up.
-                let leads = match &members.1 {
+                let is_confirmed = match &members.1 {
                     Some(leader) if leader.id == self.member.id => serves,
-                    Some(leader) => self.leads(leader).await,
+                    Some(leader) => self.confirm_leader(leader).await,
                     None => false,
                 };
-                if leads {
+                if is_confirmed {
                     return Ok(members);
                 }
-                let _ = timeout(PAUSE, leadership.changed()).await;
+                let _ = timeout(LEADER_CHECK_INTERVAL, leadership.changed()).await;
             }
         });
         found.await.unwrap_or_else(|_| self.members())
@@ -84,12 +84,12 @@ impl PdService {
 
     /// Asks a member whether it is the leader. A member that is not the leader may delay its
     /// response until one is elected.
-    async fn leads(&self, member: &Member) -> bool {
+    async fn confirm_leader(&self, member: &Member) -> bool {
         let Ok(channel) = self.channel(&member.client_address) else { return false };
-        let mut member_itself = PdClient::new(channel);
-        let asked = member_itself.get_members(pdpb::GetMembersRequest::default());
-        let Ok(Ok(answer)) = timeout(ANSWER_MAX, asked).await else { return false };
-        answer.get_ref().leader.as_ref().is_some_and(|leader| leader.member_id == member.id)
+        let mut client = PdClient::new(channel);
+        let request = client.get_members(pdpb::GetMembersRequest::default());
+        let Ok(Ok(response)) = timeout(LEADER_CHECK_TIMEOUT, request).await else { return false };
+        response.get_ref().leader.as_ref().is_some_and(|leader| leader.member_id == member.id)
     }
 
     /// Returns a channel to the leader at `address`, reusing the cached one if possible.
@@ -97,22 +97,22 @@ impl PdService {
     /// # Errors
     /// Returns an error message if `address` is invalid.
     pub(crate) fn channel(&self, address: &str) -> Result<Channel, String> {
-        let mut way = self.way.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, channel)) = &*way
+        let mut cached = self.leader_channel.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((known, channel)) = &*cached
             && known == address
         {
             return Ok(channel.clone());
         }
-        let channel = dial::Way::to(address, DIAL_TIMEOUT, &self.security);
+        let channel = dial::Dialer::to(address, DIAL_TIMEOUT, &self.security);
         let channel = channel.map_err(|error| error.to_string())?.connect_lazy();
-        *way = Some((address.to_owned(), channel.clone()));
+        *cached = Some((address.to_owned(), channel.clone()));
         Ok(channel)
     }
 
     /// Returns the members according to this member's state. The details come from replicated
     /// state, so every member reports them identically.
     pub(crate) fn members(&self) -> Result<Members, Status> {
-        let known = self.scheduler.look(|core| {
+        let known = self.scheduler.inspect(|core| {
             let members = core.state().members().values().map(|member| Member {
                 name: member.name.clone(),
                 id: member.id,

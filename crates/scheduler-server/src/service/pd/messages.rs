@@ -13,10 +13,10 @@ use types::{KeyRange, RegionId, StoreId, TimeStamp};
 pub(super) fn query_regions(
     scheduler: &Scheduler,
     request: &pdpb::QueryRegionRequest,
-) -> Result<scheduler::Answer<pdpb::QueryRegionResponse>, Error> {
+) -> Result<scheduler::Response<pdpb::QueryRegionResponse>, Error> {
     let mut value = pdpb::QueryRegionResponse::default();
     let mut after = scheduler::LogPosition::default();
-    let mut note = |found: scheduler::Answer<Option<Arc<RegionInfo>>>| {
+    let mut add_region = |found: scheduler::Response<Option<Arc<RegionInfo>>>| {
         after = after.max(found.after);
         let Some(info) = found.value else { return 0 };
         let id = info.region.id.0;
@@ -25,17 +25,17 @@ pub(super) fn query_regions(
     };
     let mut by_key = Vec::with_capacity(request.keys.len());
     for key in &request.keys {
-        by_key.push(note(scheduler.get_region(key)?));
+        by_key.push(add_region(scheduler.get_region(key)?));
     }
     let mut by_key_before = Vec::with_capacity(request.prev_keys.len());
     for key in &request.prev_keys {
-        by_key_before.push(note(scheduler.get_prev_region(key)?));
+        by_key_before.push(add_region(scheduler.get_prev_region(key)?));
     }
     for id in &request.ids {
-        note(scheduler.get_region_by_id(RegionId(*id))?);
+        add_region(scheduler.get_region_by_id(RegionId(*id))?);
     }
     (value.key_id_map, value.prev_key_id_map) = (by_key, by_key_before);
-    Ok(scheduler::Answer { value, after })
+    Ok(scheduler::Response { value, after })
 }
 
 /// Returns up to `limit` regions that overlap `ranges`, where 0 means no limit. A region shared by
@@ -44,7 +44,7 @@ pub(super) fn batch_scan_regions(
     scheduler: &Scheduler,
     ranges: &[KeyRange],
     limit: usize,
-) -> Result<scheduler::Answer<Vec<Arc<RegionInfo>>>, Error> {
+) -> Result<scheduler::Response<Vec<Arc<RegionInfo>>>, Error> {
     let mut value: Vec<Arc<RegionInfo>> = Vec::new();
     let mut after = scheduler::LogPosition::default();
     for range in ranges {
@@ -60,13 +60,17 @@ pub(super) fn batch_scan_regions(
             break;
         }
     }
-    Ok(scheduler::Answer { value, after })
+    Ok(scheduler::Response { value, after })
 }
 
 /// Returns true if `regions` cover `ranges` without gaps. `regions` must be sorted and overlap
 /// `ranges`. Keys beyond the last region are ignored if the scan was truncated by `limit`.
-pub(super) fn cover(regions: &[Arc<RegionInfo>], ranges: &[KeyRange], limit: usize) -> bool {
-    let is_cut_off = 0 < limit && limit <= regions.len();
+pub(super) fn covers_ranges(
+    regions: &[Arc<RegionInfo>],
+    ranges: &[KeyRange],
+    limit: usize,
+) -> bool {
+    let is_truncated = 0 < limit && limit <= regions.len();
     let mut regions = regions.iter().map(|info| &info.region.range).peekable();
     ranges.iter().all(|range| {
         let mut key = &range.start;
@@ -85,7 +89,7 @@ pub(super) fn cover(regions: &[Arc<RegionInfo>], ranges: &[KeyRange], limit: usi
             key = key.max(&region.end);
             regions.next();
         }
-        is_cut_off
+        is_truncated
     })
 }
 
@@ -184,7 +188,7 @@ pub(crate) fn check_address(store: &metapb::Store) -> Result<(), Status> {
 }
 
 /// Returns the IDs of the regions in a scatter request. Newer clients may list several.
-pub(super) fn scattered(request: &pdpb::ScatterRegionRequest) -> Vec<RegionId> {
+pub(super) fn scatter_region_ids(request: &pdpb::ScatterRegionRequest) -> Vec<RegionId> {
     let ids = match request.regions_id.as_slice() {
         [] => std::slice::from_ref(&request.region_id),
         several => several,
@@ -272,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gaps_between_regions_are_seen_unless_a_limit_has_cut_them_off() {
+    fn detects_gaps_unless_truncated_by_limit() {
         let region = |id, start_key: &'static str, end_key: &'static str| {
             let region = metapb::Region {
                 id,
@@ -293,9 +297,12 @@ mod tests {
             (vec![range("", "")], 0, false),
             (vec![range("g", "i")], 0, false),
         ] {
-            assert_eq!(cover(&regions, &ranges, limit), is_covered, "{ranges:?}");
+            assert_eq!(covers_ranges(&regions, &ranges, limit), is_covered, "{ranges:?}");
         }
-        assert!(!cover(&regions[..2], &[range("a", "")], 0));
-        assert!(cover(&regions[..2], &[range("a", "")], 2), "a scan truncated by the limit should count as covering");
+        assert!(!covers_ranges(&regions[..2], &[range("a", "")], 0));
+        assert!(
+            covers_ranges(&regions[..2], &[range("a", "")], 2),
+            "a scan truncated by the limit should count as covering"
+        );
     }
 }

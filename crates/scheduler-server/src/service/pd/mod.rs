@@ -46,10 +46,10 @@ pub(crate) struct PdService {
     security: Security,
     phase: watch::Receiver<Phase>,
     streams: Streams,
-    way: members::Way,
+    leader_channel: members::LeaderChannel,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Converts a scheduler error to a gRPC status. Like PD, it returns most errors as UNKNOWN with a
 /// message, to which it appends the tinykv error code.
@@ -84,8 +84,17 @@ impl PdService {
         process: &Process,
     ) -> PdService {
         let (security, phase) = (process.access.security.clone(), process.phase());
-        let (streams, way) = Default::default();
-        PdService { scheduler, cluster_id, member, max_replicas, security, phase, streams, way }
+        let (streams, leader_channel) = Default::default();
+        PdService {
+            scheduler,
+            cluster_id,
+            member,
+            max_replicas,
+            security,
+            phase,
+            streams,
+            leader_channel,
+        }
     }
 
     /// Returns the scheduler handle, for use by the other services.
@@ -98,7 +107,7 @@ impl PdService {
     }
 
     /// Returns the configuration that a new cluster is bootstrapped with.
-    pub(crate) fn first_config(&self) -> ClusterConfig {
+    pub(crate) fn initial_config(&self) -> ClusterConfig {
         ClusterConfig { max_peer_count: self.max_replicas }
     }
 
@@ -124,13 +133,16 @@ impl PdService {
     /// Like `requests`, but ends the stream with `NotLeader` when the process drains, because a
     /// request in flight may never get a response. Go clients report a clean end of stream as
     /// `io.EOF`, which makes TinySQL close its user's connection.
-    fn questions<T: Send + 'static>(&self, request: Request<Streaming<T>>) -> BoxStream<T> {
+    fn requests_until_drain_error<T: Send + 'static>(
+        &self,
+        request: Request<Streaming<T>>,
+    ) -> BoxStream<T> {
         let phase = self.phase.clone();
-        let left = iter::once_with(move || {
+        let trailer = iter::once_with(move || {
             let drains = *phase.borrow() != Phase::Running;
             drains.then(|| Err(status(Error::NotLeader { leader: None })))
         });
-        self.requests(request).chain(stream::iter(left.flatten())).boxed()
+        self.requests(request).chain(stream::iter(trailer.flatten())).boxed()
     }
 
     /// Rejects a request that is addressed to another cluster.
@@ -156,9 +168,9 @@ impl PdService {
     /// Converts every error to a gRPC status.
     async fn run<T: Send + 'static>(
         &self,
-        ask: impl FnOnce(&mut Scheduler, Now) -> Result<scheduler::Answer<T>, Error> + Send + 'static,
+        call: impl FnOnce(&mut Scheduler, Now) -> Result<scheduler::Response<T>, Error> + Send + 'static,
     ) -> Result<T, Status> {
-        self.scheduler.run(ask).await.map_err(status)
+        self.scheduler.run(call).await.map_err(status)
     }
 
     /// Builds a response header. Errors that PD reports in the header are put there, and all others
@@ -167,7 +179,7 @@ impl PdService {
         let Err(error) = result else { return Ok(self.header()) };
         match error_type(&error) {
             pdpb::ErrorType::Unknown => Err(status(error)),
-            kind => Ok(self.failed(kind, error.to_string())),
+            kind => Ok(self.error_header(kind, error.to_string())),
         }
     }
 
@@ -183,7 +195,7 @@ impl PdService {
         }
     }
 
-    fn failed(
+    fn error_header(
         &self,
         kind: pdpb::ErrorType,
         message: impl Into<String>,
@@ -211,15 +223,15 @@ impl PdService {
         self.check(&request.header)?;
         // Clients open this stream to any member, and fall back to the leader if that member's view
         // is incomplete.
-        let (header, answer) =
-            self.find_here(move |scheduler| query_regions(scheduler, &request)).await?;
-        Ok(pdpb::QueryRegionResponse { header, ..answer })
+        let (header, response) =
+            self.find_locally(move |scheduler| query_regions(scheduler, &request)).await?;
+        Ok(pdpb::QueryRegionResponse { header, ..response })
     }
 
-    fn region_answer(
+    fn to_region_response(
         &self,
         (header, info): (Option<pdpb::ResponseHeader>, Option<Arc<RegionInfo>>),
-    ) -> Answer<pdpb::GetRegionResponse> {
+    ) -> RpcResult<pdpb::GetRegionResponse> {
         let found = info.map(|info| region_response(&info)).unwrap_or_default();
         Ok(Response::new(pdpb::GetRegionResponse {
             header,

@@ -13,24 +13,25 @@ use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 use types::{KeyRange, RegionId, StoreId, TimeStamp};
 
 use super::{
-    Answer, Member, PdService,
+    Member, PdService, RpcResult,
     barriers::caller_of,
     messages::{
-        batch_scan_regions, check_address, cover, leader_to_proto, node_state, operator_to_proto,
-        region_to_proto, scattered, stats_from_proto, stats_to_proto, store_to_proto,
-        timestamp_to_proto,
+        batch_scan_regions, check_address, covers_ranges, leader_to_proto, node_state,
+        operator_to_proto, region_to_proto, scatter_region_ids, stats_from_proto, stats_to_proto,
+        store_to_proto, timestamp_to_proto,
     },
     status,
 };
 use crate::service::urls;
 
 /// How long `GetMembers` waits for a leader to be elected. client-go times out after 3 s.
-const LEADERLESS_MAX: Duration = Duration::from_millis(2500);
+const LEADER_WAIT_MAX: Duration = Duration::from_millis(2500);
 
-/// Implements RPCs whose handlers are in other files. `(into_inner)` passes the message without the request's metadata.
+/// Implements RPCs whose handlers are in other files. `(into_inner)` passes the message without the
+/// request's metadata.
 macro_rules! delegate {
     ($($rpc:ident($request:ident) -> $response:ident = $handler:ident $(($unwrap:ident))?;)*) => {$(
-        async fn $rpc(&self, request: Request<pdpb::$request>) -> Answer<pdpb::$response> {
+        async fn $rpc(&self, request: Request<pdpb::$request>) -> RpcResult<pdpb::$response> {
             self.$handler(request$(.$unwrap())?).await.map(Response::new)
         }
     )*};
@@ -60,24 +61,24 @@ impl Pd for PdService {
     async fn get_members(
         &self,
         request: Request<pdpb::GetMembersRequest>,
-    ) -> Answer<pdpb::GetMembersResponse> {
-        let (members, leader) = self.members_within(LEADERLESS_MAX).await?;
+    ) -> RpcResult<pdpb::GetMembersResponse> {
+        let (members, leader) = self.members_within(LEADER_WAIT_MAX).await?;
         let leader = leader.as_ref().map(Member::to_proto);
-        let mut answer = pdpb::GetMembersResponse {
+        let mut response = pdpb::GetMembersResponse {
             header: self.header(),
             members: members.iter().map(Member::to_proto).collect(),
             leader: leader.clone(),
             etcd_leader: leader,
             ..pdpb::GetMembersResponse::default()
         };
-        urls::of_members(request.extensions(), &mut answer);
-        Ok(Response::new(answer))
+        urls::rewrite_members(request.extensions(), &mut response);
+        Ok(Response::new(response))
     }
 
     async fn get_cluster_info(
         &self,
         _: Request<pdpb::GetClusterInfoRequest>,
-    ) -> Answer<pdpb::GetClusterInfoResponse> {
+    ) -> RpcResult<pdpb::GetClusterInfoResponse> {
         Ok(Response::new(pdpb::GetClusterInfoResponse {
             header: self.header(),
             service_modes: vec![pdpb::ServiceMode::PdSvcMode.into()],
@@ -88,19 +89,19 @@ impl Pd for PdService {
     async fn tso(
         &self,
         request: Request<Streaming<pdpb::TsoRequest>>,
-    ) -> Answer<BoxStream<pdpb::TsoResponse>> {
+    ) -> RpcResult<BoxStream<pdpb::TsoResponse>> {
         let this = self.clone();
-        let answers = self.questions(request).then(move |request| {
+        let responses = self.requests_until_drain_error(request).then(move |request| {
             let this = this.clone();
             async move { this.on_tso(request?).await }
         });
-        Ok(Response::new(ending_with_error(answers)))
+        Ok(Response::new(end_after_error(responses)))
     }
 
     async fn get_min_ts(
         &self,
         request: Request<pdpb::GetMinTsRequest>,
-    ) -> Answer<pdpb::GetMinTsResponse> {
+    ) -> RpcResult<pdpb::GetMinTsResponse> {
         self.check(&request.get_ref().header)?;
         let timestamp = self.scheduler.tso(1).await.map_err(status)?;
         Ok(Response::new(pdpb::GetMinTsResponse {
@@ -112,7 +113,7 @@ impl Pd for PdService {
     async fn bootstrap(
         &self,
         request: Request<pdpb::BootstrapRequest>,
-    ) -> Answer<pdpb::BootstrapResponse> {
+    ) -> RpcResult<pdpb::BootstrapResponse> {
         let request = request.into_inner();
         self.check(&request.header)?;
         let Some(store) = request.store else {
@@ -122,20 +123,20 @@ impl Pd for PdService {
         let (store, regions) =
             (convert::store_from_proto(store), request.region.map(convert::region));
         let regions: Vec<_> = regions.into_iter().collect();
-        let config = self.first_config();
-        let begun = self.scheduler.run(move |scheduler, _| {
-            let begun = scheduler.bootstrap(store, regions, scheduler.api_mode())?;
+        let config = self.initial_config();
+        let bootstrapped = self.scheduler.run(move |scheduler, _| {
+            let bootstrapped = scheduler.bootstrap(store, regions, scheduler.api_mode())?;
             let configured = scheduler.put_cluster_config(config)?;
-            Ok(scheduler::Answer { value: (), after: begun.after.max(configured.after) })
+            Ok(scheduler::Response { value: (), after: bootstrapped.after.max(configured.after) })
         });
-        let header = self.header_of(begun.await)?;
+        let header = self.header_of(bootstrapped.await)?;
         Ok(Response::new(pdpb::BootstrapResponse { header, ..pdpb::BootstrapResponse::default() }))
     }
 
     async fn is_bootstrapped(
         &self,
         request: Request<pdpb::IsBootstrappedRequest>,
-    ) -> Answer<pdpb::IsBootstrappedResponse> {
+    ) -> RpcResult<pdpb::IsBootstrappedResponse> {
         self.check(&request.get_ref().header)?;
         let bootstrapped = self.run(|scheduler, _| Ok(scheduler.is_bootstrapped())).await?;
         Ok(Response::new(pdpb::IsBootstrappedResponse { header: self.header(), bootstrapped }))
@@ -144,11 +145,13 @@ impl Pd for PdService {
     async fn alloc_id(
         &self,
         request: Request<pdpb::AllocIdRequest>,
-    ) -> Answer<pdpb::AllocIdResponse> {
+    ) -> RpcResult<pdpb::AllocIdResponse> {
         let request = request.into_inner();
         self.check(&request.header)?;
-        let ids =
-            self.scheduler.run_learned(|scheduler, _| scheduler.alloc_id(request.count)).await;
+        let ids = self
+            .scheduler
+            .run_after_recovery(|scheduler, _| scheduler.alloc_id(request.count))
+            .await;
         let ids = ids.map_err(status)?;
         let count = u32::try_from(ids.last - ids.first + 1).unwrap_or(u32::MAX);
         Ok(Response::new(pdpb::AllocIdResponse { header: self.header(), id: ids.last, count }))
@@ -157,7 +160,7 @@ impl Pd for PdService {
     async fn put_store(
         &self,
         request: Request<pdpb::PutStoreRequest>,
-    ) -> Answer<pdpb::PutStoreResponse> {
+    ) -> RpcResult<pdpb::PutStoreResponse> {
         let request = request.into_inner();
         self.check(&request.header)?;
         let Some(store) = request.store else {
@@ -173,7 +176,7 @@ impl Pd for PdService {
     async fn get_store(
         &self,
         request: Request<pdpb::GetStoreRequest>,
-    ) -> Answer<pdpb::GetStoreResponse> {
+    ) -> RpcResult<pdpb::GetStoreResponse> {
         let request = request.into_inner();
         self.check(&request.header)?;
         let id = StoreId(request.store_id);
@@ -197,7 +200,7 @@ impl Pd for PdService {
     async fn get_all_stores(
         &self,
         request: Request<pdpb::GetAllStoresRequest>,
-    ) -> Answer<pdpb::GetAllStoresResponse> {
+    ) -> RpcResult<pdpb::GetAllStoresResponse> {
         let request = request.into_inner();
         self.check(&request.header)?;
         let filter = if request.exclude_tombstone_stores {
@@ -214,19 +217,22 @@ impl Pd for PdService {
     async fn store_heartbeat(
         &self,
         request: Request<pdpb::StoreHeartbeatRequest>,
-    ) -> Answer<pdpb::StoreHeartbeatResponse> {
+    ) -> RpcResult<pdpb::StoreHeartbeatResponse> {
         let request = request.into_inner();
         self.check(&request.header)?;
         let Some(stats) = request.stats else {
             return Err(Status::unknown("invalid store heartbeat: the store stats are missing"));
         };
         let (id, stats) = (StoreId(stats.store_id), stats_from_proto(&stats));
-        let taken = self.scheduler.run(move |scheduler, now| {
-            let taken = scheduler.store_heartbeat(now, stats)?;
+        let result = self.scheduler.run(move |scheduler, now| {
+            let result = scheduler.store_heartbeat(now, stats)?;
             let known = scheduler.get_store(id)?;
-            Ok(scheduler::Answer { value: Some(known.value), after: taken.after.max(known.after) })
+            Ok(scheduler::Response {
+                value: Some(known.value),
+                after: result.after.max(known.after),
+            })
         });
-        let (header, known) = self.split(taken.await)?;
+        let (header, known) = self.split(result.await)?;
         let state = known.map(|known| node_state(known.store.state)).unwrap_or_default();
         Ok(Response::new(pdpb::StoreHeartbeatResponse {
             header,
@@ -239,12 +245,12 @@ impl Pd for PdService {
     async fn report_min_resolved_ts(
         &self,
         request: Request<pdpb::ReportMinResolvedTsRequest>,
-    ) -> Answer<pdpb::ReportMinResolvedTsResponse> {
+    ) -> RpcResult<pdpb::ReportMinResolvedTsResponse> {
         let request = request.into_inner();
         self.check(&request.header)?;
         let (id, ts) = (StoreId(request.store_id), TimeStamp(request.min_resolved_ts));
-        let taken = self.scheduler.run(move |scheduler, _| scheduler.store_resolved(id, ts)).await;
-        let header = self.header_of(taken)?;
+        let result = self.scheduler.run(move |scheduler, _| scheduler.store_resolved(id, ts)).await;
+        let header = self.header_of(result)?;
         Ok(Response::new(pdpb::ReportMinResolvedTsResponse { header }))
     }
 
@@ -253,32 +259,34 @@ impl Pd for PdService {
     async fn region_heartbeat(
         &self,
         request: Request<Streaming<pdpb::RegionHeartbeatRequest>>,
-    ) -> Answer<BoxStream<pdpb::RegionHeartbeatResponse>> {
+    ) -> RpcResult<BoxStream<pdpb::RegionHeartbeatResponse>> {
         // A store treats a successfully opened stream as acceptance, so a follower must reject the
         // call instead of ending the stream later.
-        self.scheduler.check_leads().map_err(status)?;
+        self.scheduler.check_leader().map_err(status)?;
         let reports = self.requests(request);
-        Ok(Response::new(ending_with_error(self.serve_heartbeats(reports))))
+        Ok(Response::new(end_after_error(self.serve_heartbeats(reports))))
     }
 
     async fn get_region(
         &self,
         request: Request<pdpb::GetRegionRequest>,
-    ) -> Answer<pdpb::GetRegionResponse> {
+    ) -> RpcResult<pdpb::GetRegionResponse> {
         let (metadata, _, request) = request.into_parts();
         self.check(&request.header)?;
         let key = request.region_key;
-        self.region_answer(self.find(&metadata, move |scheduler| scheduler.get_region(&key)).await?)
+        self.to_region_response(
+            self.find(&metadata, move |scheduler| scheduler.get_region(&key)).await?,
+        )
     }
 
     async fn get_prev_region(
         &self,
         request: Request<pdpb::GetRegionRequest>,
-    ) -> Answer<pdpb::GetRegionResponse> {
+    ) -> RpcResult<pdpb::GetRegionResponse> {
         let (metadata, _, request) = request.into_parts();
         self.check(&request.header)?;
         let key = request.region_key;
-        self.region_answer(
+        self.to_region_response(
             self.find(&metadata, move |scheduler| scheduler.get_prev_region(&key)).await?,
         )
     }
@@ -286,11 +294,11 @@ impl Pd for PdService {
     async fn get_region_by_id(
         &self,
         request: Request<pdpb::GetRegionByIdRequest>,
-    ) -> Answer<pdpb::GetRegionResponse> {
+    ) -> RpcResult<pdpb::GetRegionResponse> {
         let (metadata, _, request) = request.into_parts();
         self.check(&request.header)?;
         let id = RegionId(request.region_id);
-        self.region_answer(
+        self.to_region_response(
             self.find(&metadata, move |scheduler| scheduler.get_region_by_id(id)).await?,
         )
     }
@@ -298,19 +306,19 @@ impl Pd for PdService {
     async fn query_region(
         &self,
         request: Request<Streaming<pdpb::QueryRegionRequest>>,
-    ) -> Answer<BoxStream<pdpb::QueryRegionResponse>> {
+    ) -> RpcResult<BoxStream<pdpb::QueryRegionResponse>> {
         let this = self.clone();
-        let answers = self.questions(request).then(move |request| {
+        let responses = self.requests_until_drain_error(request).then(move |request| {
             let this = this.clone();
             async move { this.on_query_region(request?).await }
         });
-        Ok(Response::new(ending_with_error(answers)))
+        Ok(Response::new(end_after_error(responses)))
     }
 
     async fn scan_regions(
         &self,
         request: Request<pdpb::ScanRegionsRequest>,
-    ) -> Answer<pdpb::ScanRegionsResponse> {
+    ) -> RpcResult<pdpb::ScanRegionsResponse> {
         let (metadata, _, request) = request.into_parts();
         self.check(&request.header)?;
         let range = KeyRange { start: request.start_key, end: request.end_key };
@@ -333,7 +341,7 @@ impl Pd for PdService {
     async fn batch_scan_regions(
         &self,
         request: Request<pdpb::BatchScanRegionsRequest>,
-    ) -> Answer<pdpb::BatchScanRegionsResponse> {
+    ) -> RpcResult<pdpb::BatchScanRegionsResponse> {
         let (metadata, _, request) = request.into_parts();
         self.check(&request.header)?;
         let ranges: Vec<KeyRange> = request
@@ -342,13 +350,13 @@ impl Pd for PdService {
             .map(|range| KeyRange { start: range.start_key, end: range.end_key })
             .collect();
         let limit = scan_limit(request.limit);
-        let asked = ranges.clone();
-        let find = move |scheduler: &Scheduler| batch_scan_regions(scheduler, &asked, limit);
+        let scan_ranges = ranges.clone();
+        let find = move |scheduler: &Scheduler| batch_scan_regions(scheduler, &scan_ranges, limit);
         let (header, regions) = self.find(&metadata, find).await?;
-        let is_answer = header.as_ref().is_some_and(|header| header.error.is_none());
-        if is_answer && request.contain_all_key_range && !cover(&regions, &ranges, limit) {
+        let is_ok = header.as_ref().is_some_and(|header| header.error.is_none());
+        if is_ok && request.contain_all_key_range && !covers_ranges(&regions, &ranges, limit) {
             let why = "the known regions do not cover all requested key ranges";
-            let header = self.failed(pdpb::ErrorType::RegionsNotContainAllKeyRange, why);
+            let header = self.error_header(pdpb::ErrorType::RegionsNotContainAllKeyRange, why);
             return Ok(Response::new(pdpb::BatchScanRegionsResponse { header, regions: vec![] }));
         }
         let regions = regions.iter().map(|info| region_to_proto(info)).collect();
@@ -358,7 +366,7 @@ impl Pd for PdService {
     async fn get_cluster_config(
         &self,
         request: Request<pdpb::GetClusterConfigRequest>,
-    ) -> Answer<pdpb::GetClusterConfigResponse> {
+    ) -> RpcResult<pdpb::GetClusterConfigResponse> {
         self.check(&request.get_ref().header)?;
         let found = self.scheduler.run(|scheduler, _| scheduler.cluster_config()).await;
         let (header, config) = self.split(found)?;
@@ -370,7 +378,7 @@ impl Pd for PdService {
     async fn put_cluster_config(
         &self,
         request: Request<pdpb::PutClusterConfigRequest>,
-    ) -> Answer<pdpb::PutClusterConfigResponse> {
+    ) -> RpcResult<pdpb::PutClusterConfigResponse> {
         let request = request.into_inner();
         self.check(&request.header)?;
         let Some(cluster) = request.cluster else {
@@ -389,7 +397,7 @@ impl Pd for PdService {
     async fn get_gc_safe_point(
         &self,
         request: Request<pdpb::GetGcSafePointRequest>,
-    ) -> Answer<pdpb::GetGcSafePointResponse> {
+    ) -> RpcResult<pdpb::GetGcSafePointResponse> {
         self.check(&request.get_ref().header)?;
         let (header, safe_point) =
             self.split(self.scheduler.run(|scheduler, _| scheduler.gc_safe_point()).await)?;
@@ -401,15 +409,15 @@ impl Pd for PdService {
     async fn scatter_region(
         &self,
         request: Request<pdpb::ScatterRegionRequest>,
-    ) -> Answer<pdpb::ScatterRegionResponse> {
+    ) -> RpcResult<pdpb::ScatterRegionResponse> {
         let (caller, request) = (caller_of(&request), request.into_inner());
         self.check(&request.header)?;
-        for id in scattered(&request) {
+        for id in scatter_region_ids(&request) {
             let found = self.run(move |scheduler, _| scheduler.get_region_by_id(id)).await?;
             let Some(found) = found else {
                 let message = format!("region {id} not found");
                 return Ok(Response::new(pdpb::ScatterRegionResponse {
-                    header: self.failed(pdpb::ErrorType::RegionNotFound, message),
+                    header: self.error_header(pdpb::ErrorType::RegionNotFound, message),
                     ..pdpb::ScatterRegionResponse::default()
                 }));
             };
@@ -428,7 +436,7 @@ impl Pd for PdService {
     async fn get_operator(
         &self,
         request: Request<pdpb::GetOperatorRequest>,
-    ) -> Answer<pdpb::GetOperatorResponse> {
+    ) -> RpcResult<pdpb::GetOperatorResponse> {
         let request = request.into_inner();
         self.check(&request.header)?;
         let region = RegionId(request.region_id);
@@ -436,11 +444,11 @@ impl Pd for PdService {
         {
             Ok(info) => {
                 let header = self.header();
-                let answer = pdpb::GetOperatorResponse { header, ..operator_to_proto(info) };
-                return Ok(Response::new(answer));
+                let response = pdpb::GetOperatorResponse { header, ..operator_to_proto(info) };
+                return Ok(Response::new(response));
             }
             Err(Error::OperatorNotFound { .. }) => {
-                self.failed(pdpb::ErrorType::RegionNotFound, "Not Found")
+                self.error_header(pdpb::ErrorType::RegionNotFound, "Not Found")
             }
             Err(error) => self.header_of(Err(error))?,
         };
@@ -453,7 +461,7 @@ impl Pd for PdService {
     async fn is_snapshot_recovering(
         &self,
         request: Request<pdpb::IsSnapshotRecoveringRequest>,
-    ) -> Answer<pdpb::IsSnapshotRecoveringResponse> {
+    ) -> RpcResult<pdpb::IsSnapshotRecoveringResponse> {
         self.check(&request.get_ref().header)?;
         let (header, marked) = (self.header(), false);
         Ok(Response::new(pdpb::IsSnapshotRecoveringResponse { header, marked }))
@@ -461,11 +469,11 @@ impl Pd for PdService {
 }
 
 /// Wraps a stream so that it ends after its first error, as gRPC requires.
-fn ending_with_error<T: Send + 'static>(
-    answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
+fn end_after_error<T: Send + 'static>(
+    responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> BoxStream<T> {
-    Box::pin(answers.scan(false, |ended, answer| {
-        let item = (!*ended).then_some(answer);
+    Box::pin(responses.scan(false, |ended, response| {
+        let item = (!*ended).then_some(response);
         *ended |= item.as_ref().is_some_and(Result::is_err);
         std::future::ready(item)
     }))

@@ -15,21 +15,21 @@ use types::{Bytes, RegionId, limits::SPLIT_REGIONS_MAX};
 use super::{PdService, barriers::caller_of, messages::split_ids_to_proto};
 
 /// Maximum number of retries while waiting for splits, regardless of the client's retry limit.
-const LOOKS_MAX: u64 = 30;
+const RETRIES_MAX: u64 = 30;
 
 /// Initial and maximum delay between retries.
-const LOOK_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// The progress of a client's split request.
 #[derive(Debug, Default)]
-struct Splitting {
+struct SplitProgress {
     /// The regions that already start at one of the split keys.
     done: Vec<RegionId>,
     /// Number of split keys that do not start a region yet.
     missing: usize,
 }
 
-impl Splitting {
+impl SplitProgress {
     fn percentage(&self) -> u64 {
         let (done, all) = (self.done.len(), self.done.len() + self.missing);
         (100 * done).checked_div(all).map_or(100, |percentage| percentage as u64)
@@ -46,8 +46,9 @@ impl PdService {
         request: pdpb::AskSplitRequest,
     ) -> Result<pdpb::AskSplitResponse, Status> {
         self.check(&request.header)?;
-        let region = asking_region(request.region)?;
-        let ids = self.scheduler.run_learned(|scheduler, _| scheduler.ask_split(&region)).await;
+        let region = required_region(request.region)?;
+        let ids =
+            self.scheduler.run_after_recovery(|scheduler, _| scheduler.ask_split(&region)).await;
         let (header, ids) = self.split(ids.map(Some))?;
         let pdpb::SplitId { new_region_id, new_peer_ids } =
             ids.map(split_ids_to_proto).unwrap_or_default();
@@ -59,10 +60,10 @@ impl PdService {
         request: pdpb::AskBatchSplitRequest,
     ) -> Result<pdpb::AskBatchSplitResponse, Status> {
         self.check(&request.header)?;
-        let (region, count) = (asking_region(request.region)?, request.split_count);
+        let (region, count) = (required_region(request.region)?, request.split_count);
         let ids = self
             .scheduler
-            .run_learned(|scheduler, _| scheduler.ask_batch_split(&region, count))
+            .run_after_recovery(|scheduler, _| scheduler.ask_batch_split(&region, count))
             .await;
         let (header, ids) = self.split(ids)?;
         let ids = ids.into_iter().map(split_ids_to_proto).collect();
@@ -75,12 +76,14 @@ impl PdService {
     ) -> Result<pdpb::ReportSplitResponse, Status> {
         self.check(&request.header)?;
         let (Some(left), Some(right)) = (request.left, request.right) else {
-            return Err(Status::unknown("invalid split report: the left or right region is missing"));
+            return Err(Status::unknown(
+                "invalid split report: the left or right region is missing",
+            ));
         };
         let (left, right) = (convert::region(left), convert::region(right));
-        let taken =
+        let result =
             self.scheduler.run(move |scheduler, _| scheduler.report_split(left, right)).await;
-        Ok(pdpb::ReportSplitResponse { header: self.header_of(taken)? })
+        Ok(pdpb::ReportSplitResponse { header: self.header_of(result)? })
     }
 
     pub(super) async fn on_report_batch_split(
@@ -89,9 +92,9 @@ impl PdService {
     ) -> Result<pdpb::ReportBatchSplitResponse, Status> {
         self.check(&request.header)?;
         let regions = request.regions.into_iter().map(convert::region).collect();
-        let taken =
+        let result =
             self.scheduler.run(move |scheduler, _| scheduler.report_batch_split(regions)).await;
-        Ok(pdpb::ReportBatchSplitResponse { header: self.header_of(taken)? })
+        Ok(pdpb::ReportBatchSplitResponse { header: self.header_of(result)? })
     }
 
     pub(super) async fn on_split_regions(
@@ -102,9 +105,9 @@ impl PdService {
         self.check(&request.header)?;
         self.check_bounds(caller.as_ref(), |has| request.split_keys.iter().all(|key| has(key)))
             .await?;
-        let splitting = self.split_at(request.split_keys, request.retry_limit).await;
-        let (header, splitting) = self.split(splitting)?;
-        let (finished_percentage, regions_id) = (splitting.percentage(), splitting.regions());
+        let progress = self.split_at(request.split_keys, request.retry_limit).await;
+        let (header, progress) = self.split(progress)?;
+        let (finished_percentage, regions_id) = (progress.percentage(), progress.regions());
         Ok(pdpb::SplitRegionsResponse { header, finished_percentage, regions_id })
     }
 
@@ -116,15 +119,15 @@ impl PdService {
         self.check(&request.header)?;
         self.check_bounds(caller.as_ref(), |has| request.split_keys.iter().all(|key| has(key)))
             .await?;
-        let splitting = self.split_at(request.split_keys, request.retry_limit).await;
-        let (header, splitting) = self.split(splitting)?;
+        let progress = self.split_at(request.split_keys, request.retry_limit).await;
+        let (header, progress) = self.split(progress)?;
         Ok(pdpb::SplitAndScatterRegionsResponse {
             header,
-            split_finished_percentage: splitting.percentage(),
+            split_finished_percentage: progress.percentage(),
             // There is nothing to wait for, because the balance schedulers spread these regions
             // like any others.
             scatter_finished_percentage: 100,
-            regions_id: splitting.regions(),
+            regions_id: progress.regions(),
         })
     }
 
@@ -135,29 +138,30 @@ impl PdService {
         caller: Option<&Caller>,
         is_allowed: impl FnOnce(&dyn Fn(&[u8]) -> bool) -> bool,
     ) -> Result<(), Status> {
-        let Some((caller, space)) = caller.and_then(|caller| Some((caller, caller.space()?)))
+        let Some((caller, scope)) = caller.and_then(|caller| Some((caller, caller.scope()?)))
         else {
             return Ok(());
         };
         let mode = self.run(|scheduler, _| scheduler.key_mode()).await?;
-        if is_allowed(&|bound| space.has_stored(bound, mode)) {
+        if is_allowed(&|bound| scope.contains_stored(bound, mode)) {
             Ok(())
         } else {
-            Err(caller.refuse_keys(&space))
+            Err(caller.reject_out_of_scope(&scope))
         }
     }
 
     /// Requests splits until a region starts at each of `keys`, and returns the progress made.
     /// Retries up to `retries` times, or for about 30 seconds if `retries` is 0. Splits that have
     /// started continue after this returns.
-    async fn split_at(&self, keys: Vec<Bytes>, retries: u64) -> Result<Splitting, Error> {
+    async fn split_at(&self, keys: Vec<Bytes>, retries: u64) -> Result<SplitProgress, Error> {
         let keys: BTreeSet<Bytes> = keys.into_iter().filter(|key| !key.is_empty()).collect();
-        let (mut interval, longest) = LOOK_INTERVAL;
-        let mut looks = 1 + if retries == 0 { LOOKS_MAX } else { retries.min(LOOKS_MAX) };
+        let (mut interval, longest) = RETRY_BACKOFF;
+        let mut attempts_left =
+            1 + if retries == 0 { RETRIES_MAX } else { retries.min(RETRIES_MAX) };
         loop {
             let found = self.scheduler.run(|scheduler, _| begin_splits(scheduler, &keys)).await?;
-            looks -= 1;
-            if found.missing == 0 || looks == 0 {
+            attempts_left -= 1;
+            if found.missing == 0 || attempts_left == 0 {
                 return Ok(found);
             }
             tokio::time::sleep(interval).await;
@@ -170,10 +174,10 @@ impl PdService {
 fn begin_splits(
     scheduler: &mut Scheduler,
     keys: &BTreeSet<Bytes>,
-) -> Result<scheduler::Answer<Splitting>, Error> {
+) -> Result<scheduler::Response<SplitProgress>, Error> {
     scheduler.check_split_keys(keys)?;
-    let mut found = Splitting::default();
-    let mut wanted: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
+    let mut found = SplitProgress::default();
+    let mut keys_by_region: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
     for key in keys {
         let region = scheduler.get_region(key)?.value;
         if let Some(info) = region.as_ref().filter(|info| info.region.range.start == key) {
@@ -182,18 +186,18 @@ fn begin_splits(
         }
         found.missing += 1;
         if let Some(info) = region {
-            wanted.entry(info.region.id).or_default().push(key.clone());
+            keys_by_region.entry(info.region.id).or_default().push(key.clone());
         }
     }
-    for (region, mut keys) in wanted {
+    for (region, mut keys) in keys_by_region {
         keys.truncate(SPLIT_REGIONS_MAX as usize);
         // This fails while the region has another operator. The next attempt retries it.
         let _ = scheduler.add_operator(region, Change::Split { keys });
     }
-    Ok(scheduler::Answer { value: found, after: LogPosition::default() })
+    Ok(scheduler::Response { value: found, after: LogPosition::default() })
 }
 
-fn asking_region(region: Option<proto::metapb::Region>) -> Result<types::Region, Status> {
+fn required_region(region: Option<proto::metapb::Region>) -> Result<types::Region, Status> {
     region
         .map(convert::region)
         .ok_or_else(|| Status::unknown("invalid split request: the region is missing"))

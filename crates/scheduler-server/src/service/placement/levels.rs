@@ -32,10 +32,8 @@ impl PlacementService {
 
     async fn levels(&self) -> Result<internal::FeatureLevels, Status> {
         let levels = self.scheduler.run(|scheduler, _| scheduler.levels()).await.map_err(status)?;
-        let stores = levels.stores.into_iter().map(|(id, address, knows)| internal::StoreLevel {
-            store_id: id.0,
-            address,
-            knows_level: knows.0,
+        let stores = levels.stores.into_iter().map(|(id, address, supported)| {
+            internal::StoreLevel { store_id: id.0, address, knows_level: supported.0 }
         });
         Ok(internal::FeatureLevels {
             cluster: levels.cluster.0,

@@ -14,18 +14,22 @@ use tonic::{Request, Response, Status};
 use types::{ApiMode, FeatureLevel, StoreId};
 
 use super::pd::{PdService, status};
-use crate::members::Own;
+use crate::members::LocalMember;
 
 /// Implements `tinykv.internal.Placement`.
 #[derive(Clone, Debug)]
 pub(crate) struct PlacementService {
     pub(super) scheduler: SchedulerHandle,
     pub(super) pd: PdService,
-    pub(super) own: Own,
+    pub(super) own: LocalMember,
 }
 
 impl PlacementService {
-    pub(crate) fn new(scheduler: SchedulerHandle, pd: PdService, own: Own) -> PlacementService {
+    pub(crate) fn new(
+        scheduler: SchedulerHandle,
+        pd: PdService,
+        own: LocalMember,
+    ) -> PlacementService {
         PlacementService { scheduler, pd, own }
     }
 }
@@ -41,9 +45,9 @@ impl Placement for PlacementService {
         &self,
         request: Request<GetClusterStateRequest>,
     ) -> Result<Response<GetClusterStateResponse>, Status> {
-        let wanted = request.into_inner().cluster_id;
-        if wanted != 0 {
-            self.pd.check_cluster(wanted)?;
+        let requested = request.into_inner().cluster_id;
+        if requested != 0 {
+            self.pd.check_cluster(requested)?;
         }
         let state = self.scheduler.run(|scheduler, _| {
             let (key_mode, level) = match scheduler.key_mode() {
@@ -54,9 +58,9 @@ impl Placement for PlacementService {
             };
             // The key mode and the feature level are durable at the same log position as the API
             // mode.
-            let scheduler::Answer { value: api_mode, after } = scheduler.api_mode_answer();
+            let scheduler::Response { value: api_mode, after } = scheduler.api_mode_response();
             let value = (api_mode, scheduler.is_api_mode_open(), key_mode, level);
-            Ok(scheduler::Answer { value, after })
+            Ok(scheduler::Response { value, after })
         });
         let (api_mode, is_open, key_mode, level) = state.await.map_err(status)?;
         Ok(Response::new(GetClusterStateResponse {
@@ -85,12 +89,12 @@ impl Placement for PlacementService {
     ) -> Result<Response<LatchKeyModeResponse>, Status> {
         let request = request.into_inner();
         self.pd.check_cluster(request.cluster_id)?;
-        let Some(wanted) = convert::key_mode(request.wanted) else {
+        let Some(requested) = convert::key_mode(request.wanted) else {
             return Err(Status::invalid_argument("invalid request: the key mode is missing"));
         };
         let decided = self
             .scheduler
-            .run(|scheduler, _| scheduler.latch_key_mode(wanted))
+            .run(|scheduler, _| scheduler.latch_key_mode(requested))
             .await
             .map_err(status)?;
         let decided: internal::KeyMode = convert::key_mode_to_proto(Some(decided));
@@ -104,11 +108,9 @@ impl Placement for PlacementService {
         let request = request.into_inner();
         self.pd.check_cluster(request.cluster_id)?;
         let (store, seen) = (StoreId(request.store_id), convert::seen(&request));
-        let heard = self
-            .scheduler
-            .run(move |scheduler, now| scheduler.store_has_seen(now, store, seen))
-            .await;
-        heard.map_err(status)?;
+        let result =
+            self.scheduler.run(move |scheduler, now| scheduler.report_seen(now, store, seen)).await;
+        result.map_err(status)?;
         Ok(Response::new(ReportSeenResponse {}))
     }
 

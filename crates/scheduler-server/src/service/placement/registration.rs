@@ -1,12 +1,13 @@
 //! The scheduler's side of store registration.
 //!
 //! Before registering a store, the scheduler probes both the address that the store advertises and
-//! its previous address. The core then decides based on the results (see [`scheduler::Joining`]).
+//! its previous address. The core then decides based on the results (see
+//! [`scheduler::JoinRequest`]).
 
 use client::dial;
 use proto::internal::{self, WhoIsThereRequest, presence_client::PresenceClient};
 use rpc::convert;
-use scheduler::{Error, Found, Joined, Joining, There};
+use scheduler::{Error, JoinOutcome, JoinRequest, ProbeResult, Responder};
 use tls::Security;
 use tokio::time::timeout;
 use tonic::{Response, Status};
@@ -37,25 +38,28 @@ impl PlacementService {
             }
         }
         let store = convert::store_from_proto(store);
-        let found = self.call_back(store.id, &store.address, request.start).await?;
-        if let There::Nobody(why) = &found.there {
+        let found = self.probe_addresses(store.id, &store.address, request.start).await?;
+        if let Responder::Unreachable(why) = &found.responder {
             let (store, address) = (store.id, &store.address);
             tracing::warn!(%store, address, why, "store is unreachable at its advertised address");
         }
-        let joining = Joining {
+        let joining = JoinRequest {
             store,
             first_regions: request.first_regions.into_iter().map(convert::region).collect(),
-            knows: FeatureLevel::from_wire(request.knows_level),
-            standing: request.standing.map(convert::standing),
-            found,
+            supported_level: FeatureLevel::from_wire(request.knows_level),
+            registration: request.standing.map(convert::registration_state),
+            probe: found,
         };
-        let config = self.pd.first_config();
+        let config = self.pd.initial_config();
         let joined = self.scheduler.run(move |scheduler, _| {
             let joined = scheduler.join(joining, config)?;
-            Ok(scheduler::Answer { value: (joined.value, scheduler.level()), after: joined.after })
+            Ok(scheduler::Response {
+                value: (joined.value, scheduler.level()),
+                after: joined.after,
+            })
         });
         let (joined, level) = joined.await.map_err(status)?;
-        let must_forget_regions = joined == Joined::MustForgetRegions;
+        let must_forget_regions = joined == JoinOutcome::MustDiscardRegions;
         Ok(internal::JoinResponse { must_forget_regions, feature_level: level.0 })
     }
 
@@ -64,11 +68,12 @@ impl PlacementService {
         request: internal::StayRequest,
     ) -> Result<internal::StayResponse, Status> {
         self.pd.check_cluster(request.cluster_id)?;
-        let (id, knows) = (StoreId(request.store_id), FeatureLevel::from_wire(request.knows_level));
-        let standing = request.standing.map(convert::standing);
+        let (id, supported_level) =
+            (StoreId(request.store_id), FeatureLevel::from_wire(request.knows_level));
+        let registration = request.standing.map(convert::registration_state);
         let stays = self.scheduler.run(move |scheduler, _| {
-            let stays = scheduler.stay(id, knows, standing)?;
-            Ok(scheduler::Answer { value: scheduler.level(), after: stays.after })
+            let stays = scheduler.renew_registration(id, supported_level, registration)?;
+            Ok(scheduler::Response { value: scheduler.level(), after: stays.after })
         });
         let level = stays.await.map_err(status)?;
         Ok(internal::StayResponse { feature_level: level.0 })
@@ -76,9 +81,14 @@ impl PlacementService {
 
     /// Probes the store's advertised address and its previous address to find out which process is
     /// listening on each.
-    async fn call_back(&self, id: StoreId, address: &str, start: u64) -> Result<Found, Status> {
+    async fn probe_addresses(
+        &self,
+        id: StoreId,
+        address: &str,
+        start: u64,
+    ) -> Result<ProbeResult, Status> {
         if address.starts_with(EMBEDDED) {
-            return Ok(Found { there: There::Itself, runs_elsewhere: false });
+            return Ok(ProbeResult { responder: Responder::SameProcess, is_duplicate: false });
         }
         let known = match self.scheduler.run(move |scheduler, _| scheduler.get_store(id)).await {
             Ok(info) => Some(info.store.address),
@@ -87,25 +97,25 @@ impl PlacementService {
         };
         let before = known.filter(|known| known != address && !known.starts_with(EMBEDDED));
         let security = self.pd.security();
-        let (there, elsewhere) = tokio::join!(who_is_at(address, security), async {
+        let (there, elsewhere) = tokio::join!(fetch_identity(address, security), async {
             match &before {
-                Some(before) => who_is_at(before, security).await.ok(),
+                Some(before) => fetch_identity(before, security).await.ok(),
                 None => None,
             }
         });
         let cluster_id = self.pd.cluster_id().0;
         let there = match there {
-            Ok(found) if found.cluster_id != cluster_id => {
-                There::Nobody("the address belongs to a store of another cluster".to_owned())
-            }
-            Ok(found) if found.store_id == id.0 && found.start == start => There::Itself,
-            Ok(found) => There::Other(StoreId(found.store_id)),
-            Err(why) => There::Nobody(why),
+            Ok(found) if found.cluster_id != cluster_id => Responder::Unreachable(
+                "the address belongs to a store of another cluster".to_owned(),
+            ),
+            Ok(found) if found.store_id == id.0 && found.start == start => Responder::SameProcess,
+            Ok(found) => Responder::Other(StoreId(found.store_id)),
+            Err(why) => Responder::Unreachable(why),
         };
         let runs_elsewhere = elsewhere.is_some_and(|found| {
             (found.cluster_id, found.store_id) == (cluster_id, id.0) && found.start != start
         });
-        Ok(Found { there, runs_elsewhere })
+        Ok(ProbeResult { responder: there, is_duplicate: runs_elsewhere })
     }
 }
 
@@ -113,19 +123,19 @@ impl PlacementService {
 ///
 /// # Errors
 /// Returns the reason if no store responds at that address.
-async fn who_is_at(
+async fn fetch_identity(
     address: &str,
     security: &Security,
 ) -> Result<internal::WhoIsThereResponse, String> {
-    let asked = async {
-        let way = dial::Way::to(address, STORE_CALLBACK_TIMEOUT, security);
-        let way = way.map_err(|error| error.to_string())?;
-        let channel = way.connect().await.map_err(|error| dial::innermost(&error))?;
-        let answer = PresenceClient::new(channel).who_is_there(WhoIsThereRequest {}).await;
-        answer.map(Response::into_inner).map_err(|status| dial::reason(&status))
+    let request = async {
+        let endpoint = dial::Dialer::to(address, STORE_CALLBACK_TIMEOUT, security);
+        let endpoint = endpoint.map_err(|error| error.to_string())?;
+        let channel = endpoint.connect().await.map_err(|error| dial::innermost(&error))?;
+        let response = PresenceClient::new(channel).who_is_there(WhoIsThereRequest {}).await;
+        response.map(Response::into_inner).map_err(|status| dial::reason(&status))
     };
-    match timeout(STORE_CALLBACK_TIMEOUT, asked).await {
-        Ok(answer) => answer,
+    match timeout(STORE_CALLBACK_TIMEOUT, request).await {
+        Ok(response) => response,
         Err(_) => Err(format!("timed out after {STORE_CALLBACK_TIMEOUT:?}")),
     }
 }

@@ -36,7 +36,13 @@ fn store(id: u64, replicas: &[(&Region, (u64, u64))]) -> Inventory {
     let replica = |(region, (term, index)): &(&Region, (u64, u64))| {
         let last = LogPoint { term: *term, index: *index };
         let peer = PeerId(region.id.0 * 10 + id);
-        Replica { region: Region::clone(region), peer, holds: Holds::Data, applied: last, last }
+        Replica {
+            region: Region::clone(region),
+            peer,
+            holds: ReplicaContents::Data,
+            applied: last,
+            last,
+        }
     };
     Inventory {
         cluster_id: ClusterId(7),
@@ -46,133 +52,142 @@ fn store(id: u64, replicas: &[(&Region, (u64, u64))]) -> Inventory {
     }
 }
 
-fn gone(stores: &[u64]) -> BTreeSet<StoreId> {
+fn lost_stores(stores: &[u64]) -> BTreeSet<StoreId> {
     stores.iter().copied().map(StoreId).collect()
 }
 
 /// Returns the region id and store id of each forced leader in the plan.
-fn heirs(plan: &RegionsPlan) -> Vec<(u64, u64)> {
-    plan.alone.iter().map(|alone| (alone.region.id.0, alone.store.0)).collect()
+fn forced_leaders(plan: &RegionsPlan) -> Vec<(u64, u64)> {
+    plan.force_leaders.iter().map(|forced| (forced.region.id.0, forced.store.0)).collect()
 }
 
 #[test]
-fn a_region_with_a_majority_is_left_alone() {
+fn region_with_quorum_is_not_recovered() {
     let whole = region(1, ("", ""), (3, 1), "1 2 3");
-    let left = [store(1, &[(&whole, (6, 9))]), store(2, &[(&whole, (6, 9))])];
-    let plan = plan_regions(&gone(&[3]), &left, std::slice::from_ref(&whole));
-    assert_eq!((plan.healthy, plan.is_over()), (1, true));
+    let survivors = [store(1, &[(&whole, (6, 9))]), store(2, &[(&whole, (6, 9))])];
+    let plan = plan_regions(&lost_stores(&[3]), &survivors, std::slice::from_ref(&whole));
+    assert_eq!((plan.healthy, plan.is_complete()), (1, true));
 }
 
 #[test]
-fn the_furthest_log_goes_on_whoever_has_it() {
+fn most_up_to_date_replica_becomes_leader() {
     let five = region(1, ("", ""), (5, 1), "1 2 3 4 5 6L");
-    for (logs, heir) in [
+    for (logs, expected_store) in [
         ([(6, 9), (6, 9), (6, 9)], 1),
         ([(6, 20), (7, 12), (7, 11)], 2),
         ([(6, 20), (6, 19), (7, 8)], 6),
         ([(7, 8), (6, 19), (7, 8)], 1),
     ] {
-        let left = [1, 2, 6].into_iter().zip(logs);
-        let left: Vec<Inventory> = left.map(|(id, last)| store(id, &[(&five, last)])).collect();
-        let plan = plan_regions(&gone(&[3, 4, 5]), &left, std::slice::from_ref(&five));
-        assert_eq!(heirs(&plan), [(1, heir)], "{logs:?}");
-        let [alone] = &plan.alone[..] else { panic!("{plan:?}") };
-        assert_eq!(alone.lost, [StoreId(3), StoreId(4), StoreId(5)]);
-        assert!(five.epoch.conf_ver + 1 < alone.region.epoch.conf_ver);
-        assert!(five.epoch.version < alone.region.epoch.version);
-        assert_eq!(alone.region.peers.len(), 1);
+        let survivors = [1, 2, 6].into_iter().zip(logs);
+        let survivors: Vec<Inventory> =
+            survivors.map(|(id, last)| store(id, &[(&five, last)])).collect();
+        let plan = plan_regions(&lost_stores(&[3, 4, 5]), &survivors, std::slice::from_ref(&five));
+        assert_eq!(forced_leaders(&plan), [(1, expected_store)], "{logs:?}");
+        let [forced] = &plan.force_leaders[..] else { panic!("{plan:?}") };
+        assert_eq!(forced.lost, [StoreId(3), StoreId(4), StoreId(5)]);
+        assert!(five.epoch.conf_ver + 1 < forced.region.epoch.conf_ver);
+        assert!(five.epoch.version < forced.region.epoch.version);
+        assert_eq!(forced.region.peers.len(), 1);
     }
 }
 
 #[test]
-fn in_a_joint_state_either_half_can_be_lost() {
+fn joint_config_needs_a_majority_of_both_voter_sets() {
     // Stores 1 and 2 are voters in both configurations, 3 and 4 only in the new one, and 5 and 6
     // only in the old one.
     let joint = region(1, ("", ""), (9, 1), "1 2 3I 4I 5D 6D");
     for (lost, is_lost) in
         [(&[3, 4][..], true), (&[5, 6], true), (&[1], false), (&[3, 5], false), (&[1, 5], true)]
     {
-        let left = (1..=6).filter(|id| !lost.contains(id));
-        let left: Vec<Inventory> = left.map(|id| store(id, &[(&joint, (6, 9))])).collect();
-        let plan = plan_regions(&gone(lost), &left, std::slice::from_ref(&joint));
-        assert_eq!(plan.alone.len(), usize::from(is_lost), "{lost:?}");
+        let survivors = (1..=6).filter(|id| !lost.contains(id));
+        let survivors: Vec<Inventory> =
+            survivors.map(|id| store(id, &[(&joint, (6, 9))])).collect();
+        let plan = plan_regions(&lost_stores(lost), &survivors, std::slice::from_ref(&joint));
+        assert_eq!(plan.force_leaders.len(), usize::from(is_lost), "{lost:?}");
     }
 }
 
 #[test]
-fn who_may_have_more_is_waited_for() {
+fn recovery_waits_for_unreachable_or_partial_replicas() {
     let whole = region(1, ("", ""), (5, 1), "1 2 3 4 5");
     let known = std::slice::from_ref(&whole);
-    let left = [store(1, &[(&whole, (6, 9))])];
-    let plan = plan_regions(&gone(&[3, 4, 5]), &left, known);
-    assert_eq!(plan.waiting, [Waiting { region: RegionId(1), stores: vec![StoreId(2)] }]);
-    assert!(plan.alone.is_empty() && plan.empty.is_empty());
+    let survivors = [store(1, &[(&whole, (6, 9))])];
+    let plan = plan_regions(&lost_stores(&[3, 4, 5]), &survivors, known);
+    assert_eq!(plan.waiting, [BlockedRegion { region: RegionId(1), stores: vec![StoreId(2)] }]);
+    assert!(plan.force_leaders.is_empty() && plan.empty.is_empty());
 
     let mut second = store(2, &[(&whole, (6, 20))]);
-    second.replicas[0].holds = Holds::Part;
-    let plan = plan_regions(&gone(&[3, 4, 5]), &[left[0].clone(), second], known);
-    assert_eq!(plan.waiting, [Waiting { region: RegionId(1), stores: vec![StoreId(2)] }]);
+    second.replicas[0].holds = ReplicaContents::Part;
+    let plan = plan_regions(&lost_stores(&[3, 4, 5]), &[survivors[0].clone(), second], known);
+    assert_eq!(plan.waiting, [BlockedRegion { region: RegionId(1), stores: vec![StoreId(2)] }]);
 }
 
 #[test]
-fn regions_that_nobody_has_begin_again_on_one_store_however_full_it_gets() {
+fn regions_without_replicas_are_recreated_on_one_store() {
     let whole = region(1, ("", "m"), (3, 4), "1 2 3");
     let lost = [region(2, ("m", "t"), (3, 4), "3 4 5"), region(3, ("t", ""), (3, 6), "3 4 5")];
     let known = [whole.clone(), lost[0].clone(), lost[1].clone()];
     let second = store(2, &[(&whole, (6, 9))]);
-    let left = [store(1, &[(&whole, (6, 9))]), second.clone(), store(6, &[])];
-    let plan = plan_regions(&gone(&[3, 4, 5]), &left, &known);
-    let empty = |start: &'static str, end: &'static str, version| Empty {
+    let survivors = [store(1, &[(&whole, (6, 9))]), second.clone(), store(6, &[])];
+    let plan = plan_regions(&lost_stores(&[3, 4, 5]), &survivors, &known);
+    let empty = |start: &'static str, end: &'static str, version| EmptyRegion {
         store: StoreId(1),
         range: KeyRange::new(start, end),
         version,
     };
     assert_eq!(plan.empty, [empty("m", "t", 5), empty("t", "", 7)]);
-    assert_eq!((plan.healthy, plan.alone.len(), plan.waiting.len()), (1, 0, 0));
+    assert_eq!((plan.healthy, plan.force_leaders.len(), plan.waiting.len()), (1, 0, 0));
     // The first region has been created. The second must still be planned on the same store.
-    let begun = region(9, ("m", "t"), (1, 5), "1");
-    let left = [store(1, &[(&whole, (6, 9)), (&begun, (6, 6))]), second, store(6, &[])];
-    assert_eq!(plan_regions(&gone(&[3, 4, 5]), &left, &known).empty, [empty("t", "", 7)]);
+    let created = region(9, ("m", "t"), (1, 5), "1");
+    let survivors = [store(1, &[(&whole, (6, 9)), (&created, (6, 6))]), second, store(6, &[])];
+    assert_eq!(
+        plan_regions(&lost_stores(&[3, 4, 5]), &survivors, &known).empty,
+        [empty("t", "", 7)]
+    );
 }
 
 #[test]
-fn who_has_not_heard_of_a_split_keeps_all_keys_unless_others_live_there() {
+fn pre_split_replica_keeps_range_unless_a_newer_region_survives() {
     let before = region(1, ("", ""), (3, 1), "1 2 3");
     let (left_part, right) =
         (region(1, ("", "m"), (3, 2), "1 2 3"), region(2, ("m", ""), (3, 2), "1 2 3"));
     let only = [store(1, &[(&before, (6, 9))])];
-    let plan = plan_regions(&gone(&[2, 3]), &only, &[left_part.clone(), right.clone()]);
-    let [alone] = &plan.alone[..] else { panic!("{plan:?}") };
-    assert_eq!(alone.region.range, KeyRange::all());
-    assert!(2 < alone.region.epoch.version, "the epoch should supersede the scheduler's cached regions");
+    let plan = plan_regions(&lost_stores(&[2, 3]), &only, &[left_part.clone(), right.clone()]);
+    let [forced] = &plan.force_leaders[..] else { panic!("{plan:?}") };
+    assert_eq!(forced.region.range, KeyRange::all());
+    assert!(
+        2 < forced.region.epoch.version,
+        "the epoch should supersede the scheduler's cached regions"
+    );
     assert!(plan.empty.is_empty());
 
     // The right half has moved to other stores and still has a quorum.
     let moved = region(2, ("m", ""), (9, 2), "4 5 6");
     let replica = [(&moved, (7, 7))];
-    let left = [only[0].clone(), store(4, &replica), store(5, &replica), store(6, &replica)];
-    let plan = plan_regions(&gone(&[2, 3]), &left, &[left_part, moved.clone()]);
-    assert_eq!(heirs(&plan), [(1, 1)]);
-    assert_eq!(plan.alone[0].region.range, KeyRange::new("", "m"));
+    let survivors = [only[0].clone(), store(4, &replica), store(5, &replica), store(6, &replica)];
+    let plan = plan_regions(&lost_stores(&[2, 3]), &survivors, &[left_part, moved.clone()]);
+    assert_eq!(forced_leaders(&plan), [(1, 1)]);
+    assert_eq!(plan.force_leaders[0].region.range, KeyRange::new("", "m"));
     assert_eq!((plan.healthy, plan.empty.len()), (1, 0));
 }
 
 #[test]
-fn a_region_that_moves_from_store_to_store_is_not_taken_for_lost() {
+fn region_moving_between_stores_is_not_treated_as_lost() {
     // Store 2 was queried before the region arrived, and store 1 after it had left.
     let moving = region(1, ("", ""), (4, 1), "2");
-    let left = [store(1, &[]), store(2, &[])];
-    let plan = plan_regions(&gone(&[3]), &left, std::slice::from_ref(&moving));
+    let survivors = [store(1, &[]), store(2, &[])];
+    let plan = plan_regions(&lost_stores(&[3]), &survivors, std::slice::from_ref(&moving));
     assert!(plan.empty.is_empty());
-    assert_eq!(plan.waiting, [Waiting { region: RegionId(1), stores: vec![StoreId(2)] }]);
+    assert_eq!(plan.waiting, [BlockedRegion { region: RegionId(1), stores: vec![StoreId(2)] }]);
 }
 
 #[test]
-fn what_is_lost_is_known_from_the_scheduler_alone() {
+fn quorum_loss_and_gaps_are_detected_from_cached_regions() {
     let (left_part, right) =
         (region(1, ("", "m"), (3, 2), "1 2 3"), region(2, ("m", ""), (3, 2), "1 2 4"));
-    let lost =
-        |stores: &[u64], known: &[&Region]| is_anything_lost(&gone(stores), known.iter().copied());
+    let lost = |stores: &[u64], known: &[&Region]| {
+        needs_recovery(&lost_stores(stores), known.iter().copied())
+    };
     assert!(!lost(&[3], &[&left_part, &right]));
     assert!(lost(&[1, 4], &[&left_part, &right]));
     assert!(lost(&[], &[&right]), "a gap in the key range should need recovery");

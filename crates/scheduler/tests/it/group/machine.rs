@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use runtime::{Fs, Rng, sim::SimFs};
 use scheduler::{
     Member, Now, Record, ScheduleConfig, Scheduler,
-    group::{Past, Replicated, Settings, Task},
+    group::{PersistedState, Replicated, Settings, Task},
     storage::{Recovered, Storage},
 };
 use types::{ApiMode, ClusterId};
@@ -64,7 +64,7 @@ impl Machine {
     }
 
     /// Initializes the disk as the first member of a new cluster.
-    pub(crate) fn found(&mut self, member: Member) {
+    pub(crate) fn create_cluster(&mut self, member: Member) {
         let scheduler = Scheduler::new(CLUSTER, ApiMode::V1);
         let (records, position) = (scheduler.snapshot(), scheduler.position());
         Storage::create(self.fs(), dir(), &records, position, LOG_BYTES).unwrap();
@@ -85,11 +85,12 @@ impl Machine {
             member: self.member.clone().unwrap(),
             schedule: ScheduleConfig::default(),
             restore: |_, _| {},
-            learns: false,
+            recover_from_stores: false,
             rng: rng.fork(),
         };
-        let (storage, past) = split(Storage::open(self.fs(), dir(), LOG_BYTES).unwrap());
-        let core = Replicated::new(past, settings, self.now(time)).unwrap();
+        let (storage, persisted) =
+            rebuild_state(Storage::open(self.fs(), dir(), LOG_BYTES).unwrap());
+        let core = Replicated::new(persisted, settings, self.now(time)).unwrap();
         self.process = Some(Process { core, storage, task: None });
     }
 
@@ -104,9 +105,9 @@ impl Machine {
 
 impl Process {
     /// Reloads a deposed leader from disk.
-    pub(crate) fn begin_again(mut self, now: Now) -> Process {
-        let (storage, past) = split(self.storage.reopen().unwrap());
-        self.core.begin_again(past, now).unwrap();
+    pub(crate) fn reload(mut self, now: Now) -> Process {
+        let (storage, persisted) = rebuild_state(self.storage.reopen().unwrap());
+        self.core.reload(persisted, now).unwrap();
         Process { core: self.core, storage, task: None }
     }
 }
@@ -118,8 +119,8 @@ fn empty_disk() -> SimFs {
     disk
 }
 
-fn split(found: Recovered) -> (Storage, Past) {
+fn rebuild_state(found: Recovered) -> (Storage, PersistedState) {
     let Recovered { storage, records, position, group, .. } = found;
     let scheduler = Scheduler::recover(records, position).unwrap();
-    (storage, Past { scheduler, group })
+    (storage, PersistedState { scheduler, group })
 }

@@ -28,7 +28,7 @@ pub(super) struct Sql {
     stores: HashMap<u64, Channel>,
     regions: Vec<Region>,
     /// Number of region errors received.
-    pub(super) moves: usize,
+    pub(super) region_errors: usize,
 }
 
 /// A cached region, with its range decoded to user keys.
@@ -85,7 +85,8 @@ where
 {
     let mut grpc = Grpc::new(channel.clone());
     grpc.ready().await.expect("scheduler should be reachable");
-    let path = format!("/schedulerpb.Scheduler/{method}").parse().expect("method path should be valid");
+    let path =
+        format!("/schedulerpb.Scheduler/{method}").parse().expect("method path should be valid");
     let codec = ProstCodec::default();
     grpc.unary(Request::new(request), path, codec).await.map(Response::into_inner)
 }
@@ -97,10 +98,17 @@ impl Sql {
         let members = async |channel: &Channel| -> pdpb::GetMembersResponse {
             call(channel, "GetMembers", pdpb::GetMembersRequest::default()).await.unwrap()
         };
-        let cluster_id = members(&first).await.header.expect("response should have a header with the cluster ID").cluster_id;
+        let cluster_id = members(&first)
+            .await
+            .header
+            .expect("response should have a header with the cluster ID")
+            .cluster_id;
         let leader = members(&first).await.leader.expect("response should name a leader");
         let url = leader.client_urls[0].clone();
-        assert!(url.starts_with("http://"), "leader URL {url} should have a scheme, which TinySQL needs to parse the host");
+        assert!(
+            url.starts_with("http://"),
+            "leader URL {url} should have a scheme, which TinySQL needs to parse the host"
+        );
         let scheduler = tonic::transport::Endpoint::from_shared(url).unwrap().connect().await;
         let scheduler = scheduler.unwrap();
 
@@ -128,7 +136,7 @@ impl Sql {
             timestamps,
             stores: HashMap::new(),
             regions: Vec::new(),
-            moves: 0,
+            region_errors: 0,
         };
         let now = sql.now().await;
         sql.get(now, &bootstrap_key()).await;
@@ -151,21 +159,22 @@ impl Sql {
         grpc.ready().await.unwrap();
         let path = "/schedulerpb.Scheduler/Tso".parse().unwrap();
         let stream = Request::new(UnboundedReceiverStream::new(received));
-        let answers = grpc.streaming(stream, path, ProstCodec::default()).await.unwrap();
-        let mut answers: Streaming<pdpb::TsoResponse> = answers.into_inner();
-        answers.message().await.unwrap().expect("each TSO request should get a response");
-        (requests, answers)
+        let responses = grpc.streaming(stream, path, ProstCodec::default()).await.unwrap();
+        let mut responses: Streaming<pdpb::TsoResponse> = responses.into_inner();
+        responses.message().await.unwrap().expect("each TSO request should get a response");
+        (requests, responses)
     }
 
     /// Fetches a new timestamp. Like TinySQL, it requests a batch, and the response holds the
     /// batch's last timestamp.
     pub(super) async fn now(&mut self) -> u64 {
-        let (requests, answers) = &mut self.timestamps;
+        let (requests, responses) = &mut self.timestamps;
         let header = Sql::header(self.cluster_id);
         requests.send(pdpb::TsoRequest { header, count: 3, ..Default::default() }).unwrap();
-        let answer = answers.message().await.unwrap().expect("each TSO request should get a response");
-        let last = answer.timestamp.expect("TSO response should have a timestamp");
-        assert!(answer.count == 3 && 2 <= last.logical, "{answer:?}");
+        let response =
+            responses.message().await.unwrap().expect("each TSO request should get a response");
+        let last = response.timestamp.expect("TSO response should have a timestamp");
+        assert!(response.count == 3 && 2 <= last.logical, "{response:?}");
         ((last.physical as u64) << 18) + last.logical as u64
     }
 
@@ -184,17 +193,18 @@ impl Sql {
                 call(&self.scheduler, "GetRegion", request).await;
             match found.unwrap() {
                 pdpb::GetRegionResponse { region: Some(region), leader, .. } => {
-                    self.remember(region, leader);
+                    self.cache_region(region, leader);
                 }
                 _ => back_off().await,
             }
         }
     }
 
-    fn remember(&mut self, meta: metapb::Region, leader: Option<metapb::Peer>) {
+    fn cache_region(&mut self, meta: metapb::Region, leader: Option<metapb::Peer>) {
         let bound = |bound: &[u8]| match bound {
             b"" => Vec::new(),
-            bound => key::decode_exact(bound).expect("region bounds should be encoded keys without a timestamp"),
+            bound => key::decode_exact(bound)
+                .expect("region bounds should be encoded keys without a timestamp"),
         };
         let range = KeyRange::new(bound(&meta.start_key), bound(&meta.end_key));
         let peer = leader.unwrap_or_else(|| *meta.peers.first().expect("region should have peers"));
@@ -211,7 +221,10 @@ impl Sql {
         let found: pdpb::GetStoreResponse =
             call(&self.scheduler, "GetStore", request).await.unwrap();
         let address = found.store.expect("the region's store should exist").address;
-        assert!(!address.contains("://"), "store address {address} should have no scheme, because TinySQL dials it verbatim");
+        assert!(
+            !address.contains("://"),
+            "store address {address} should have no scheme, because TinySQL dials it verbatim"
+        );
         let channel = dial(Some(address.parse().expect("store address should be HOST:PORT"))).await;
         self.stores.insert(id, channel.clone());
         channel
@@ -219,7 +232,7 @@ impl Sql {
 
     /// Sends a request to the region's leader. Returns `None` on a region error, after which the
     /// caller must look up the region again.
-    pub(super) async fn ask<A: Reply>(
+    pub(super) async fn call_region<A: Reply>(
         &mut self,
         region: &Region,
         send: impl AsyncFnOnce(Channel, Option<Context>) -> Result<Response<A>, Status>,
@@ -231,21 +244,21 @@ impl Sql {
             ..Context::default()
         };
         let channel = self.store(region.peer.store_id).await;
-        let mut answer =
+        let mut response =
             send(channel, Some(context)).await.expect("store RPC should succeed").into_inner();
-        let Some(error) = answer.region_error() else { return Some(answer) };
-        self.learn(region, error);
+        let Some(error) = response.region_error() else { return Some(response) };
+        self.handle_region_error(region, error);
         back_off().await;
         None
     }
 
     /// Updates the region cache after a region error, in the same way as TinySQL.
-    fn learn(&mut self, region: &Region, error: errorpb::Error) {
-        self.moves += 1;
+    fn handle_region_error(&mut self, region: &Region, error: errorpb::Error) {
+        self.region_errors += 1;
         if let Some(errorpb::NotLeader { leader, .. }) = error.not_leader {
             let at = region.meta.peers.iter().position(|peer| peer.id == region.peer.id);
             let next = at.map_or(0, |at| (at + 1) % region.meta.peers.len());
-            self.remember(region.meta.clone(), Some(leader.unwrap_or(region.meta.peers[next])));
+            self.cache_region(region.meta.clone(), Some(leader.unwrap_or(region.meta.peers[next])));
             return;
         }
         self.regions.retain(|known| known.meta.id != region.meta.id);
@@ -254,7 +267,7 @@ impl Sql {
             // returned it.
             let same = |peer: &&metapb::Peer| peer.store_id == region.peer.store_id;
             let peer = current.peers.iter().find(same).copied();
-            self.remember(current, peer);
+            self.cache_region(current, peer);
         }
     }
 }

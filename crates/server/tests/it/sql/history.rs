@@ -22,17 +22,17 @@ pub(super) struct History {
 
 impl History {
     /// Records that `rows` were committed at timestamp `at`.
-    pub(super) fn wrote(&mut self, at: u64, rows: Vec<Row>) {
+    pub(super) fn record_commit(&mut self, at: u64, rows: Vec<Row>) {
         assert!(self.commits.insert(at, rows).is_none(), "two commits at {at}");
     }
 
-    pub(super) fn saw(&mut self, at: u64, plan: &DagRequest, parts: Vec<Part>) {
+    pub(super) fn record_read(&mut self, at: u64, plan: &DagRequest, parts: Vec<Part>) {
         self.reads.extend(parts.into_iter().map(|part| (at, plan.clone(), part)));
     }
 
     /// Checks every read against the rows committed as of its timestamp. Returns the number of
     /// reads checked.
-    pub(super) fn judge(mut self, table: &Table) -> usize {
+    pub(super) fn check(mut self, table: &Table) -> usize {
         self.reads.sort_by_key(|(at, ..)| *at);
         let mut commits = self.commits.into_iter().peekable();
         let mut rows = BTreeMap::new();
@@ -42,8 +42,8 @@ impl History {
             }
             let rows: Vec<_> = rows.values().cloned().collect();
             let expected = expect(plan, &part.ranges, &table.entries(&rows), &[]);
-            assert!(!expected.is_undecided(), "{:?}", expected.trouble);
-            let verdict = expected.judge(&part.outcome);
+            assert!(!expected.is_unspecified(), "{:?}", expected.failure);
+            let verdict = expected.check(&part.outcome);
             verdict.unwrap_or_else(|wrong| panic!("at {at}: {wrong}\n{plan:?}"));
         }
         self.reads.len()

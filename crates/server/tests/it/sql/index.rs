@@ -3,14 +3,14 @@
 use types::{ApiMode, KeyRange};
 
 use super::{
-    Change, Changes, Sql, changes, checked, filled,
+    Change, Changes, Sql, changes,
     oracle::{
-        answer::Outcome,
+        outcome::Outcome,
         plan::{index_scan, infos, limit, plan, table_scan},
         table::{Index, Row, Table, all_entries, all_records, record_key},
         value::Value,
     },
-    row,
+    populate, row, select_checked,
 };
 use crate::common::cluster;
 
@@ -27,8 +27,8 @@ async fn last_id(sql: &mut Sql, table: &Table) -> i64 {
     let now = sql.now().await;
     let mut last = i64::MIN;
     for part in sql.select(now, &plan, &[all_records(table.id)]).await {
-        let Outcome::Answer(answer) = part.outcome else { panic!("{part:?}") };
-        for row in answer.rows {
+        let Outcome::Rows(response) = part.outcome else { panic!("{part:?}") };
+        for row in response.rows {
             let Value::Int(id) = row[0] else { panic!("{row:?}") };
             last = last.max(id as i64);
         }
@@ -37,15 +37,15 @@ async fn last_id(sql: &mut Sql, table: &Table) -> i64 {
 }
 
 /// Backfills the index for the rows in `range`, retrying if one of them changes concurrently.
-async fn fill(sql: &mut Sql, table: &Table, index: &Index, range: KeyRange) {
+async fn backfill(sql: &mut Sql, table: &Table, index: &Index, range: KeyRange) {
     let mut plan = plan(vec![table_scan(table.id, infos(table), false)], 0..table.columns.len());
     plan.flags = Some(IN_SELECT);
     loop {
         let start = sql.now().await;
         let mut changes = Changes::new();
         for part in sql.select(start, &plan, std::slice::from_ref(&range)).await {
-            let Outcome::Answer(answer) = part.outcome else { panic!("{part:?}") };
-            for values in answer.rows {
+            let Outcome::Rows(response) = part.outcome else { panic!("{part:?}") };
+            for values in response.rows {
                 let Value::Int(id) = values[0] else { panic!("{values:?}") };
                 let values = values.into_iter().map(Some).collect();
                 let entry = table.index_entry(index, &Row { values, ..row(id as i64) });
@@ -61,9 +61,9 @@ async fn fill(sql: &mut Sql, table: &Table, index: &Index, range: KeyRange) {
 }
 
 #[tokio::test]
-async fn an_index_that_is_added_beside_writers_has_every_row() {
+async fn index_backfill_with_concurrent_writes_is_complete() {
     let server = cluster(ApiMode::V1).await;
-    let (mut sql, mut table, mut rows) = filled(&server, 1..=ROWS).await;
+    let (mut sql, mut table, mut rows) = populate(&server, 1..=ROWS).await;
     let mut writer = Sql::start(&server).await;
     // From here on, every write to a row also updates the new index.
     let index = Index { id: 3, unique: false, columns: vec![3] };
@@ -91,12 +91,12 @@ async fn an_index_that_is_added_beside_writers_has_every_row() {
                 record_key(table.id, first),
                 record_key(table.id, (first + 16).min(last + 1)),
             );
-            fill(&mut sql, &table, &index, range).await;
+            backfill(&mut sql, &table, &index, range).await;
         }
     };
     tokio::join!(writes, filling);
     let plan = plan(vec![index_scan(&table, &index, true, false)], [0, 1]);
     let ranges = [all_entries(table.id, index.id)];
-    let found = checked(&mut sql, &table, &rows, &plan, &ranges).await;
+    let found = select_checked(&mut sql, &table, &rows, &plan, &ranges).await;
     assert_eq!(found.len() as i64, ROWS);
 }

@@ -4,13 +4,13 @@
 use types::{ApiMode, KeyRange};
 
 use super::{
-    Changes, Sql, changes, checked, count, filled,
+    Changes, Sql, changes, count,
     oracle::{
         plan::{aggregation, count as counted, index_scan, infos, plan, table_scan},
         table::{Row, Table, all_entries, all_records, index_prefix, point, record_key},
         value::{Kind, Value},
     },
-    row, row_by_id,
+    populate, row, row_by_id, select_checked,
     txn::TTL,
 };
 use crate::common::cluster;
@@ -24,7 +24,7 @@ fn changed(row: &Row) -> Row {
 }
 
 /// Returns a plan and a key range for each access path that can reach the row.
-fn ways(table: &Table, id: i64) -> Vec<(proto::tipb::DagRequest, KeyRange)> {
+fn access_paths(table: &Table, id: i64) -> Vec<(proto::tipb::DagRequest, KeyRange)> {
     let rows = || table_scan(table.id, infos(table), false);
     let index = |at: usize| index_scan(table, &table.indexes[at], true, false);
     let mut name = index_prefix(table.id, 2);
@@ -42,9 +42,9 @@ fn ways(table: &Table, id: i64) -> Vec<(proto::tipb::DagRequest, KeyRange)> {
 }
 
 #[tokio::test]
-async fn a_lock_hides_no_value() {
+async fn locks_never_hide_values_from_plans() {
     let server = cluster(ApiMode::V1).await;
-    let (mut sql, table, mut rows) = filled(&server, 1..=30).await;
+    let (mut sql, table, mut rows) = populate(&server, 1..=30).await;
     let mut other = Sql::start(&server).await;
     let before = sql.now().await;
 
@@ -56,31 +56,40 @@ async fn a_lock_hides_no_value() {
     other.prewrite(start, &written, TTL).await.unwrap();
     let commit = other.now().await;
     let now = sql.now().await;
-    for (plan, range) in ways(&table, 5) {
+    for (plan, range) in access_paths(&table, 5) {
         let region = sql.region(&range.start).await;
         let data = prost::Message::encode_to_vec(&plan);
         let range = [range];
-        let answer = sql.run_at(&region, 103, now, &data, &range).await.expect("request should not get a region error");
-        let lock = answer.locked.unwrap_or_else(|| panic!("expected a lock for plan {plan:?}"));
-        assert!(answer.data.is_empty() && answer.other_error.is_empty());
+        let response = sql
+            .run_at(&region, 103, now, &data, &range)
+            .await
+            .expect("request should not get a region error");
+        let lock = response.locked.unwrap_or_else(|| panic!("expected a lock for plan {plan:?}"));
+        assert!(response.data.is_empty() && response.other_error.is_empty());
         assert!(written.contains_key(&lock.key[..]), "lock should carry the user key: {lock:?}");
         assert_eq!(&lock.primary_lock[..], &written.keys().next().unwrap()[..]);
         assert_eq!((lock.lock_version, lock.lock_ttl), (start, TTL));
-        let answer = sql.run_at(&region, 103, before, &data, &range).await.expect("request should not get a region error");
-        assert!(answer.locked.is_none() && !answer.data.is_empty(), "a read before the transaction's start should ignore the lock");
+        let response = sql
+            .run_at(&region, 103, before, &data, &range)
+            .await
+            .expect("request should not get a region error");
+        assert!(
+            response.locked.is_none() && !response.data.is_empty(),
+            "a read before the transaction's start should ignore the lock"
+        );
     }
 
     // A concurrent read above the commit timestamp waits for the commit.
     let keys: Vec<_> = written.keys().cloned().collect();
     let (found, ()) = tokio::join!(row_by_id(&mut sql, now, &table, 5), async {
-        other.finish(start, commit, &keys[..1]).await.unwrap();
+        other.commit_keys(start, commit, &keys[..1]).await.unwrap();
     });
     assert_eq!(found.unwrap()[1], Value::Int(99));
     rows[4] = new;
 
     // The writer crashed before committing its secondary keys, so readers commit them.
-    for (plan, range) in ways(&table, 5) {
-        checked(&mut sql, &table, &rows, &plan, &[range]).await;
+    for (plan, range) in access_paths(&table, 5) {
+        select_checked(&mut sql, &table, &rows, &plan, &[range]).await;
     }
     assert_eq!(row_by_id(&mut sql, before, &table, 5).await.unwrap()[1], Value::Int(-5));
 
@@ -89,8 +98,8 @@ async fn a_lock_hides_no_value() {
     let written = Changes::from_iter(changes(&table, Some(&rows[5]), Some(&new)));
     let start = other.now().await;
     other.prewrite(start, &written, 1).await.unwrap();
-    for (plan, range) in ways(&table, 6) {
-        checked(&mut sql, &table, &rows, &plan, &[range]).await;
+    for (plan, range) in access_paths(&table, 6) {
+        select_checked(&mut sql, &table, &rows, &plan, &[range]).await;
     }
     let start = sql.now().await;
     sql.commit(start, &changes(&table, Some(&rows[5]), None)).await.unwrap();
@@ -99,9 +108,9 @@ async fn a_lock_hides_no_value() {
 }
 
 #[tokio::test]
-async fn of_two_sessions_that_write_a_row_one_commits() {
+async fn only_one_of_two_conflicting_writers_commits() {
     let server = cluster(ApiMode::V1).await;
-    let (mut sql, table, rows) = filled(&server, 1..=5).await;
+    let (mut sql, table, rows) = populate(&server, 1..=5).await;
     let mut other = Sql::start(&server).await;
     let (first, second) = (sql.now().await, other.now().await);
     let written = changes(&table, Some(&rows[0]), Some(&changed(&rows[0])));

@@ -6,7 +6,7 @@ mod client;
 mod history;
 mod index;
 mod locks;
-mod moments;
+mod snapshots;
 // Only the coprocessor's own tests use all of the oracle.
 #[allow(dead_code, reason = "shared with the tests of another crate")]
 #[path = "../../../../coprocessor/tests/it/oracle/mod.rs"]
@@ -26,9 +26,10 @@ use types::{ApiMode, KeyRange};
 use crate::common::cluster;
 use client::{Sql, bootstrap_key};
 use oracle::{
-    answer::Outcome,
-    eval::Trouble,
-    expect, plan,
+    eval::Failure,
+    expect,
+    outcome::Outcome,
+    plan,
     table::{Column, Format, Index, Row, Table, all_records, point, record_key},
     value::{UNSIGNED, Value},
 };
@@ -75,7 +76,7 @@ fn changes(table: &Table, old: Option<&Row>, new: Option<&Row>) -> Changes {
 }
 
 /// Starts a session and inserts the rows with the given IDs, 100 per transaction.
-async fn filled(server: &Server, ids: std::ops::RangeInclusive<i64>) -> (Sql, Table, Vec<Row>) {
+async fn populate(server: &Server, ids: std::ops::RangeInclusive<i64>) -> (Sql, Table, Vec<Row>) {
     let (mut sql, table) = (Sql::start(server).await, table());
     let rows: Vec<_> = ids.map(row).collect();
     for rows in rows.chunks(100) {
@@ -90,25 +91,25 @@ async fn filled(server: &Server, ids: std::ops::RangeInclusive<i64>) -> (Sql, Ta
 async fn split(sql: &mut Sql, key: &[u8]) {
     loop {
         let region = sql.region(key).await;
-        let answer = sql.ask(&region, async |channel, context| {
+        let response = sql.call_region(&region, async |channel, context| {
             let split_keys = vec![key.to_vec().into()];
             let split = SplitRegionRequest { context, split_keys, ..Default::default() };
             TikvClient::new(channel).split_region(split).await
         });
-        if let Some(answer) = answer.await {
-            return assert!(answer.errors.is_empty(), "{answer:?}");
+        if let Some(response) = response.await {
+            return assert!(response.errors.is_empty(), "{response:?}");
         }
     }
 }
 
 /// Returns an expression that references column `at` of the table.
-fn of(table: &Table, at: usize) -> Expr {
+fn column_ref(table: &Table, at: usize) -> Expr {
     plan::column(at, table.columns[at].field_type())
 }
 
 /// Runs a plan at the current timestamp, checks each region's response against the oracle, and
 /// returns all rows.
-async fn checked(
+async fn select_checked(
     sql: &mut Sql,
     table: &Table,
     rows: &[Row],
@@ -120,21 +121,25 @@ async fn checked(
     let mut found = Vec::new();
     for part in sql.select(now, plan, ranges).await {
         let expected = expect(plan, &part.ranges, &entries, &[]);
-        expected.judge(&part.outcome).unwrap_or_else(|wrong| panic!("{wrong}\n{plan:?}"));
+        expected.check(&part.outcome).unwrap_or_else(|wrong| panic!("{wrong}\n{plan:?}"));
         match part.outcome {
-            Outcome::Answer(answer) => found.extend(answer.rows),
-            other => assert!(matches!(expected.trouble, Some(Trouble::Value(_))), "{other:?}"),
+            Outcome::Rows(response) => found.extend(response.rows),
+            other => assert!(matches!(expected.failure, Some(Failure::Value(_))), "{other:?}"),
         }
     }
     found
 }
 
 #[tokio::test]
-async fn a_tinysql_starts_and_finds_again_what_it_wrote() {
+async fn bootstrap_flag_is_visible_to_later_session() {
     let server = cluster(ApiMode::V1).await;
     let mut first = Sql::start(&server).await;
     let start = first.now().await;
-    assert_eq!(first.get(start, &bootstrap_key()).await, None, "a new cluster should have no bootstrap flag");
+    assert_eq!(
+        first.get(start, &bootstrap_key()).await,
+        None,
+        "a new cluster should have no bootstrap flag"
+    );
     let flag = Changes::from([(bootstrap_key(), Change::Put(b"1".to_vec()))]);
     first.commit(start, &flag).await.unwrap();
     let mut second = Sql::start(&server).await;
@@ -148,7 +153,7 @@ async fn row_by_id(sql: &mut Sql, at: u64, table: &Table, id: i64) -> Option<Vec
     let plan = plan::plan(vec![scan], 0..table.columns.len());
     let mut parts = sql.select(at, &plan, &[point(record_key(table.id, id))]).await;
     match parts.pop().expect("one region should respond to a point select").outcome {
-        Outcome::Answer(mut answer) => answer.rows.pop(),
+        Outcome::Rows(mut response) => response.rows.pop(),
         other => panic!("{other:?}"),
     }
 }
@@ -160,9 +165,9 @@ async fn count(sql: &mut Sql, at: u64, table: &Table) -> i128 {
     let plan = plan::plan(vec![scan, count], [0]);
     let mut sum = 0;
     for part in sql.select(at, &plan, &[all_records(table.id)]).await {
-        let Outcome::Answer(answer) = part.outcome else { panic!("{part:?}") };
+        let Outcome::Rows(response) = part.outcome else { panic!("{part:?}") };
         // An empty region returns no rows.
-        for row in answer.rows {
+        for row in response.rows {
             let [Value::Int(count)] = row[..] else { panic!("{row:?}") };
             sum += count;
         }

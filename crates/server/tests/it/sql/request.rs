@@ -11,7 +11,7 @@ use types::KeyRange;
 
 use super::{
     client::{Region, Sql},
-    oracle::answer::Outcome,
+    oracle::outcome::Outcome,
 };
 
 /// The coprocessor request type for DAG plans.
@@ -33,15 +33,16 @@ impl Sql {
         plan: &DagRequest,
         ranges: &[KeyRange],
     ) -> Vec<Part> {
-        let answers = self.run(DAG, at, plan.encode_to_vec(), ranges).await;
-        let read = |(ranges, answer): (Vec<KeyRange>, Response)| {
-            let outcome = match &answer.other_error[..] {
-                "" => Outcome::read(&answer.data, plan.output_offsets.len()).expect("response data should decode"),
-                error => Outcome::Refused(error.to_owned()),
+        let responses = self.run(DAG, at, plan.encode_to_vec(), ranges).await;
+        let read = |(ranges, response): (Vec<KeyRange>, Response)| {
+            let outcome = match &response.other_error[..] {
+                "" => Outcome::read(&response.data, plan.output_offsets.len())
+                    .expect("response data should decode"),
+                error => Outcome::Rejected(error.to_owned()),
             };
             Part { ranges, outcome }
         };
-        answers.into_iter().map(read).collect()
+        responses.into_iter().map(read).collect()
     }
 
     /// Sends a coprocessor request of type `tp` to every region that overlaps `ranges`.
@@ -52,7 +53,7 @@ impl Sql {
         data: Vec<u8>,
         ranges: &[KeyRange],
     ) -> Vec<(Vec<KeyRange>, Response)> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         let mut left = ranges.to_vec();
         while let Some(first) = left.first() {
             let region = self.region(&first.start).await;
@@ -68,16 +69,16 @@ impl Sql {
                     rest.push(KeyRange::new(start, range.end.clone()));
                 }
             }
-            let Some(answer) = self.run_at(&region, tp, at, &data, &task).await else { continue };
-            if let Some(lock) = &answer.locked {
-                assert!(answer.data.is_empty(), "a response with a lock should carry no data");
+            let Some(response) = self.run_at(&region, tp, at, &data, &task).await else { continue };
+            if let Some(lock) = &response.locked {
+                assert!(response.data.is_empty(), "a response with a lock should carry no data");
                 self.resolve(lock).await;
                 continue;
             }
-            answers.push((task, answer));
+            responses.push((task, response));
             left = rest;
         }
-        answers
+        responses
     }
 
     /// Sends one request to one region.
@@ -105,6 +106,6 @@ impl Sql {
             let mut store = TinyKvClient::new(channel).max_decoding_message_size(usize::MAX);
             store.coprocessor(coprocessor::Request { context, ..request }).await
         };
-        self.ask(region, send).await
+        self.call_region(region, send).await
     }
 }

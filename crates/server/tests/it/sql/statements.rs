@@ -8,7 +8,7 @@ use proto::tipb::{
 use types::{ApiMode, KeyRange};
 
 use super::{
-    checked, filled, of,
+    column_ref,
     oracle::{
         plan::{
             aggregate, aggregation, call, count, field_type, index_scan, infos, int, limit, plan,
@@ -17,14 +17,14 @@ use super::{
         table::{all_entries, all_records, index_prefix, point, record_key},
         value::{Kind, Value},
     },
-    split,
+    populate, select_checked, split,
 };
 use crate::common::cluster;
 
 #[tokio::test]
-async fn statements_over_several_regions_find_what_single_rows_say() {
+async fn multi_region_selects_match_oracle() {
     let server = cluster(ApiMode::V1).await;
-    let (mut sql, table, rows) = filled(&server, 1..=600).await;
+    let (mut sql, table, rows) = populate(&server, 1..=600).await;
     let (ia, ub) = (&table.indexes[0], &table.indexes[1]);
     let value_of = |index: &super::Index, value: Value| {
         let mut key = index_prefix(table.id, index.id);
@@ -52,19 +52,19 @@ async fn statements_over_several_regions_find_what_single_rows_say() {
     // Point lookups by primary key and by unique index.
     let by_id = plan(vec![rows_of(false)], every.clone());
     let find = [point(record_key(table.id, 77))];
-    assert_eq!(checked(&mut sql, &table, &rows, &by_id, &find).await.len(), 1);
+    assert_eq!(select_checked(&mut sql, &table, &rows, &by_id, &find).await.len(), 1);
     let find = [point(record_key(table.id, 6_000))];
-    assert_eq!(checked(&mut sql, &table, &rows, &by_id, &find).await.len(), 0);
+    assert_eq!(select_checked(&mut sql, &table, &rows, &by_id, &find).await.len(), 0);
     let by_name = plan(vec![index_scan(&table, ub, true, false)], [1]);
     let find = [point(value_of(ub, Value::text("x77")))];
-    assert_eq!(checked(&mut sql, &table, &rows, &by_name, &find).await, [[Value::Int(77)]]);
+    assert_eq!(select_checked(&mut sql, &table, &rows, &by_name, &find).await, [[Value::Int(77)]]);
     let nameless = [point(value_of(ub, Value::Null))];
-    assert_eq!(checked(&mut sql, &table, &rows, &by_name, &nameless).await.len(), 60);
+    assert_eq!(select_checked(&mut sql, &table, &rows, &by_name, &nameless).await.len(), 60);
 
     // An index range scan followed by row lookups must match a filtered table scan.
     let between = [KeyRange::new(value_of(ia, Value::Int(10)), value_of(ia, Value::Int(21)))];
     let by_a = plan(vec![index_scan(&table, ia, true, false)], [1]);
-    let ids = checked(&mut sql, &table, &rows, &by_a, &between).await;
+    let ids = select_checked(&mut sql, &table, &rows, &by_a, &between).await;
     let mut looked_up: Vec<_> = ids
         .iter()
         .map(|row| match row[0] {
@@ -73,26 +73,27 @@ async fn statements_over_several_regions_find_what_single_rows_say() {
         })
         .collect();
     looked_up.sort_by(|a, b| a.start.cmp(&b.start));
-    let through_index = checked(&mut sql, &table, &rows, &by_id, &looked_up).await;
+    let through_index = select_checked(&mut sql, &table, &rows, &by_id, &looked_up).await;
     let condition = vec![
-        call(Sig::GeInt, Kind::Int, vec![of(&table, 1), int(10)]),
-        call(Sig::LeInt, Kind::Int, vec![of(&table, 1), int(20)]),
+        call(Sig::GeInt, Kind::Int, vec![column_ref(&table, 1), int(10)]),
+        call(Sig::LeInt, Kind::Int, vec![column_ref(&table, 1), int(20)]),
     ];
     let filtered = plan(vec![rows_of(false), selection(condition)], every.clone());
-    let without_index = checked(&mut sql, &table, &rows, &filtered, &all).await;
+    let without_index = select_checked(&mut sql, &table, &rows, &filtered, &all).await;
     assert_eq!(through_index.len(), 132);
     assert_eq!(through_index, without_index);
 
     // Reverse scans: ORDER BY id DESC LIMIT 3, MAX(id), and ORDER BY a DESC LIMIT 5.
     let last = plan(vec![rows_of(true), limit(3)], [0]);
-    let found = checked(&mut sql, &table, &rows, &last, &all).await;
+    let found = select_checked(&mut sql, &table, &rows, &last, &all).await;
     assert!(found.contains(&vec![Value::Int(600)]), "{found:?}");
     let last = plan(vec![index_scan(&table, ia, false, true), limit(5)], [0]);
-    let found = checked(&mut sql, &table, &rows, &last, &[all_entries(table.id, ia.id)]).await;
+    let found =
+        select_checked(&mut sql, &table, &rows, &last, &[all_entries(table.id, ia.id)]).await;
     assert!(found.contains(&vec![Value::Int(39)]), "{found:?}");
 
     // Aggregates with and without GROUP BY.
-    let with = |tp, at: usize, kind| aggregate(tp, field_type(kind), vec![of(&table, at)]);
+    let with = |tp, at: usize, kind| aggregate(tp, field_type(kind), vec![column_ref(&table, at)]);
     let functions = vec![
         count(),
         with(ExprType::Count, 2, Kind::Int),
@@ -102,28 +103,35 @@ async fn statements_over_several_regions_find_what_single_rows_say() {
         with(ExprType::Max, 2, Kind::Text),
         with(ExprType::Sum, 5, Kind::Int),
     ];
-    let grouped = aggregation(functions.clone(), vec![of(&table, 1)], false);
+    let grouped = aggregation(functions.clone(), vec![column_ref(&table, 1)], false);
     let grouped = plan(vec![rows_of(false), grouped], 0..9);
-    checked(&mut sql, &table, &rows, &grouped, &all).await;
+    select_checked(&mut sql, &table, &rows, &grouped, &all).await;
     let total = plan(vec![rows_of(false), aggregation(functions, vec![], false)], 0..8);
-    let parts = checked(&mut sql, &table, &rows, &total, &all).await;
+    let parts = select_checked(&mut sql, &table, &rows, &total, &all).await;
     assert_eq!(parts.len(), 3, "expected one partial result per region");
 
     // An integer overflow yields MySQL's error, and a division by zero yields NULL with a warning.
-    let beyond = call(Sig::PlusInt, Kind::Int, vec![of(&table, 1), int(i64::MAX)]);
-    let fails = plan(vec![rows_of(false), selection(vec![beyond])], every.clone());
-    checked(&mut sql, &table, &rows, &fails, &all).await;
-    let by_zero = call(Sig::DivideReal, Kind::Real, vec![of(&table, 3), int(0)]);
+    let overflow = call(Sig::PlusInt, Kind::Int, vec![column_ref(&table, 1), int(i64::MAX)]);
+    let fails = plan(vec![rows_of(false), selection(vec![overflow])], every.clone());
+    select_checked(&mut sql, &table, &rows, &fails, &all).await;
+    let by_zero = call(Sig::DivideReal, Kind::Real, vec![column_ref(&table, 3), int(0)]);
     let by_zero = call(Sig::RealIsNull, Kind::Int, vec![by_zero]);
     let warns = plan(vec![rows_of(false), selection(vec![by_zero])], every.clone());
-    assert_eq!(checked(&mut sql, &table, &rows, &warns, &all).await.len(), 600);
+    assert_eq!(select_checked(&mut sql, &table, &rows, &warns, &all).await.len(), 600);
 
     // ORDER BY c DESC, id LIMIT 10 OFFSET 5, and ORDER BY a * 2.
-    let first = top_n(vec![(of(&table, 3), true), (of(&table, 0), false)], 15);
-    checked(&mut sql, &table, &rows, &plan(vec![rows_of(false), first], every.clone()), &all).await;
-    let doubled = call(Sig::MultiplyInt, Kind::Int, vec![of(&table, 1), int(2)]);
+    let first = top_n(vec![(column_ref(&table, 3), true), (column_ref(&table, 0), false)], 15);
+    select_checked(
+        &mut sql,
+        &table,
+        &rows,
+        &plan(vec![rows_of(false), first], every.clone()),
+        &all,
+    )
+    .await;
+    let doubled = call(Sig::MultiplyInt, Kind::Int, vec![column_ref(&table, 1), int(2)]);
     let first = top_n(vec![(doubled, false)], 20);
-    checked(&mut sql, &table, &rows, &plan(vec![rows_of(false), first], every), &all).await;
+    select_checked(&mut sql, &table, &rows, &plan(vec![rows_of(false), first], every), &all).await;
 }
 
 #[tokio::test]
@@ -131,7 +139,7 @@ async fn statistics_count_every_row_once() {
     /// The coprocessor request type for ANALYZE.
     const ANALYZE: i64 = 104;
     let server = cluster(ApiMode::V1).await;
-    let (mut sql, table, _) = filled(&server, 1..=300).await;
+    let (mut sql, table, _) = populate(&server, 1..=300).await;
     split(&mut sql, &record_key(table.id, 120)).await;
 
     let columns = AnalyzeColumnsReq {
@@ -149,13 +157,19 @@ async fn statistics_count_every_row_once() {
     };
     let ranges = [all_records(table.id)];
     // TinySQL analyses the latest data instead of a snapshot.
-    let answers = sql.run(ANALYZE, u64::MAX, request.encode_to_vec(), &ranges).await;
-    assert_eq!(answers.len(), 2);
+    let responses = sql.run(ANALYZE, u64::MAX, request.encode_to_vec(), &ranges).await;
+    assert_eq!(responses.len(), 2);
     let (mut ids, mut names, mut nameless) = (0, 0, 0);
-    for (_, answer) in answers {
-        assert_eq!(answer.other_error, "");
-        let found = AnalyzeColumnsResp::decode(answer.data).unwrap();
-        ids += found.pk_hist.expect("response should have a primary key histogram").buckets.last().unwrap().count();
+    for (_, response) in responses {
+        assert_eq!(response.other_error, "");
+        let found = AnalyzeColumnsResp::decode(response.data).unwrap();
+        ids += found
+            .pk_hist
+            .expect("response should have a primary key histogram")
+            .buckets
+            .last()
+            .unwrap()
+            .count();
         // There is one collector per non-key column, in column order.
         assert_eq!(found.collectors.len(), table.columns.len() - 1);
         names += found.collectors[1].count();
@@ -175,8 +189,8 @@ async fn statistics_count_every_row_once() {
         ..AnalyzeReq::default()
     };
     let ranges = [all_entries(table.id, 1)];
-    let mut answers = sql.run(ANALYZE, u64::MAX, request.encode_to_vec(), &ranges).await;
-    let (_, answer) = answers.pop().unwrap();
-    let found = AnalyzeIndexResp::decode(answer.data).unwrap().hist.unwrap();
+    let mut responses = sql.run(ANALYZE, u64::MAX, request.encode_to_vec(), &ranges).await;
+    let (_, response) = responses.pop().unwrap();
+    let found = AnalyzeIndexResp::decode(response.data).unwrap().hist.unwrap();
     assert_eq!((found.ndv(), found.buckets.last().unwrap().count()), (50, 300));
 }

@@ -37,14 +37,14 @@ impl Sql {
     pub(super) async fn get(&mut self, at: u64, key: &[u8]) -> Option<Vec<u8>> {
         loop {
             let region = self.region(key).await;
-            let answer = self.ask(&region, async |channel, context| {
+            let response = self.call_region(&region, async |channel, context| {
                 let key = key.to_vec().into();
                 let get = GetRequest { context, key, version: at, ..GetRequest::default() };
                 TinyKvClient::new(channel).kv_get(get).await
             });
-            let Some(answer) = answer.await else { continue };
-            let Some(error) = answer.error else {
-                return (!answer.value.is_empty()).then(|| answer.value.to_vec());
+            let Some(response) = response.await else { continue };
+            let Some(error) = response.error else {
+                return (!response.value.is_empty()).then(|| response.value.to_vec());
             };
             self.resolve(&error.locked.expect("a read should fail only because of a lock")).await;
         }
@@ -58,7 +58,7 @@ impl Sql {
         let mut next = range.start.clone();
         loop {
             let region = self.region(&next).await;
-            let answer = self.ask(&region, async |channel, context| {
+            let response = self.call_region(&region, async |channel, context| {
                 let scan = ScanRequest {
                     context,
                     start_key: next.clone(),
@@ -68,7 +68,7 @@ impl Sql {
                 };
                 TinyKvClient::new(channel).kv_scan(scan).await
             });
-            let Some(page) = answer.await.map(|answer| answer.pairs) else { continue };
+            let Some(page) = response.await.map(|response| response.pairs) else { continue };
             next = match page.last() {
                 Some(last) if page.len() == PAGE => [&last.key[..], b"\0"].concat().into(),
                 _ => region.range.end.clone(),
@@ -77,7 +77,10 @@ impl Sql {
                 if !range.contains(&pair.key) {
                     return pairs;
                 }
-                assert_eq!(pair.error, None, "scan should not encounter locks, since there are no concurrent writers");
+                assert_eq!(
+                    pair.error, None,
+                    "scan should not encounter locks, since there are no concurrent writers"
+                );
                 pairs.push((pair.key.to_vec(), pair.value.to_vec()));
             }
             if next.is_empty() || !range.contains(&next) {
@@ -94,7 +97,7 @@ impl Sql {
         let current_ts = self.now().await;
         let status = loop {
             let region = self.region(primary).await;
-            let answer = self.ask(&region, async |channel, context| {
+            let response = self.call_region(&region, async |channel, context| {
                 let check = CheckTxnStatusRequest {
                     context,
                     primary_key: primary.clone(),
@@ -103,8 +106,8 @@ impl Sql {
                 };
                 TinyKvClient::new(channel).kv_check_txn_status(check).await
             });
-            if let Some(answer) = answer.await {
-                break answer;
+            if let Some(response) = response.await {
+                break response;
             }
         };
         if 0 < status.lock_ttl {
@@ -112,7 +115,7 @@ impl Sql {
         }
         loop {
             let region = self.region(&lock.key).await;
-            let answer = self.ask(&region, async |channel, context| {
+            let response = self.call_region(&region, async |channel, context| {
                 let resolve = ResolveLockRequest {
                     context,
                     start_version: start,
@@ -121,8 +124,11 @@ impl Sql {
                 };
                 TinyKvClient::new(channel).kv_resolve_lock(resolve).await
             });
-            if let Some(answer) = answer.await {
-                return assert_eq!(answer.error, None, "ResolveLock should succeed, or TinySQL would fail the statement");
+            if let Some(response) = response.await {
+                return assert_eq!(
+                    response.error, None,
+                    "ResolveLock should succeed, or TinySQL would fail the statement"
+                );
             }
         }
     }
@@ -138,8 +144,10 @@ impl Sql {
         let keys: Vec<_> = changes.keys().cloned().collect();
         // Committing the primary key decides the outcome. Readers that encounter a secondary lock
         // check the primary.
-        self.finish(start, commit, &keys[..1]).await.map_err(|_| Conflict)?;
-        self.finish(start, commit, &keys[1..]).await.expect("secondaries should commit once the primary has");
+        self.commit_keys(start, commit, &keys[..1]).await.map_err(|_| Conflict)?;
+        self.commit_keys(start, commit, &keys[1..])
+            .await
+            .expect("secondaries should commit once the primary has");
         Ok(commit)
     }
 
@@ -163,7 +171,7 @@ impl Sql {
                     let (key, value) = (key.clone().into(), value.into());
                     Mutation { op, key, value, ..Mutation::default() }
                 };
-                let answer = self.ask(&region, async |channel, context| {
+                let response = self.call_region(&region, async |channel, context| {
                     let prewrite = PrewriteRequest {
                         context,
                         mutations: keys.iter().map(mutation).collect(),
@@ -174,7 +182,7 @@ impl Sql {
                     };
                     TinyKvClient::new(channel).kv_prewrite(prewrite).await
                 });
-                let errors = answer.await.map(|answer| answer.errors);
+                let errors = response.await.map(|response| response.errors);
                 for error in errors.iter().flatten() {
                     match &error.locked {
                         Some(lock) => self.resolve(lock).await,
@@ -191,7 +199,7 @@ impl Sql {
     }
 
     /// Commits the given prewritten keys.
-    pub(super) async fn finish(
+    pub(super) async fn commit_keys(
         &mut self,
         start: u64,
         commit: u64,
@@ -200,7 +208,7 @@ impl Sql {
         let mut left = keys.to_vec();
         while !left.is_empty() {
             for (region, keys) in self.by_region(std::mem::take(&mut left)).await {
-                let answer = self.ask(&region, async |channel, context| {
+                let response = self.call_region(&region, async |channel, context| {
                     let commit = CommitRequest {
                         context,
                         start_version: start,
@@ -210,8 +218,8 @@ impl Sql {
                     };
                     TinyKvClient::new(channel).kv_commit(commit).await
                 });
-                match answer.await {
-                    Some(answer) => answer.error.map_or(Ok(()), Err)?,
+                match response.await {
+                    Some(response) => response.error.map_or(Ok(()), Err)?,
                     None => left.extend(keys),
                 }
             }
@@ -223,7 +231,7 @@ impl Sql {
         let mut left: Vec<_> = changes.keys().cloned().collect();
         while !left.is_empty() {
             for (region, keys) in self.by_region(std::mem::take(&mut left)).await {
-                let answer = self.ask(&region, async |channel, context| {
+                let response = self.call_region(&region, async |channel, context| {
                     let roll_back = BatchRollbackRequest {
                         context,
                         start_version: start,
@@ -232,8 +240,8 @@ impl Sql {
                     };
                     TinyKvClient::new(channel).kv_batch_rollback(roll_back).await
                 });
-                match answer.await {
-                    Some(answer) => assert_eq!(answer.error, None),
+                match response.await {
+                    Some(response) => assert_eq!(response.error, None),
                     None => left.extend(keys),
                 }
             }

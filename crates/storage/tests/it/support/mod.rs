@@ -22,7 +22,7 @@ use raftstore::{
     RegionReport, StoreConfig, StoreMessage,
     shell::{Events, Transport},
     snapshot::{Descriptor, Snapshots},
-    store::DiskRoom,
+    store::DiskSpace,
 };
 use runtime::{
     Clock, Fs, Rng,
@@ -57,8 +57,8 @@ pub(crate) struct Store {
     pub(crate) clock: Arc<SimClock>,
     pub(crate) api: ApiMode,
     /// Records the fatal errors that the store reports.
-    pub(crate) stops: Arc<Alone>,
-    room: Arc<Mutex<DiskRoom>>,
+    pub(crate) stops: Arc<Standalone>,
+    disk_space: Arc<Mutex<DiskSpace>>,
 }
 
 impl Store {
@@ -87,7 +87,7 @@ impl Store {
     }
 
     /// Opens a store in a directory on the real file system, and bootstraps it if needed.
-    pub(crate) fn on_machine(kind: engine::Kind, dir: &Path) -> Result<Store> {
+    pub(crate) fn open_on_disk(kind: engine::Kind, dir: &Path) -> Result<Store> {
         let options = engine::Options { memtable_bytes: 64 << 10, ..engine::Options::default() };
         let engine = engine::open(kind, &dir.join("engine"), &options)?;
         if identity::load(&*engine)?.is_none() {
@@ -110,8 +110,8 @@ impl Store {
         let log_options = raft_log::Options::in_memory();
         let opened = RaftLog::open(Arc::clone(&fs), &dir.join("raft"), &log_options);
         let (log, log_writer) = opened.map_err(failed)?;
-        let stops = Arc::new(Alone::default());
-        let room = Arc::new(Mutex::new(DiskRoom::default()));
+        let stops = Arc::new(Standalone::default());
+        let disk_space = Arc::new(Mutex::new(DiskSpace::default()));
         let replication = Replication {
             config: StoreConfig::new(STORE),
             tick: NO_TICKS,
@@ -121,15 +121,15 @@ impl Store {
             transport: stops.clone(),
             events: stops.clone(),
             rng: Rng::new(1),
-            disk_room: {
-                let room = Arc::clone(&room);
-                Arc::new(move || *room.lock().unwrap())
+            disk_space: {
+                let disk_space = Arc::clone(&disk_space);
+                Arc::new(move || *disk_space.lock().unwrap())
             },
         };
-        let shown = clock.clone() as Arc<dyn Clock>;
-        let storage = Storage::open(engine.clone(), shown, replication, options)?;
+        let dyn_clock = clock.clone() as Arc<dyn Clock>;
+        let storage = Storage::open(engine.clone(), dyn_clock, replication, options)?;
         let api = storage.ident().api;
-        Ok(Store { storage, engine, disk, clock, api, stops, room })
+        Ok(Store { storage, engine, disk, clock, api, stops, disk_space })
     }
 
     /// Returns a correctly routed request context for `user_key`.
@@ -151,19 +151,19 @@ impl Store {
 
     /// Sets the reported free disk space. Advances the clock by one tick, so that the store sees
     /// the change before the next request.
-    pub(crate) fn set_room(&self, room: DiskRoom) {
-        *self.room.lock().unwrap() = room;
+    pub(crate) fn set_disk_space(&self, disk_space: DiskSpace) {
+        *self.disk_space.lock().unwrap() = disk_space;
         self.clock.advance(NO_TICKS);
     }
 
     /// Blocks Raft log fsyncs, so that subsequent proposals queue up as one batch.
-    pub(crate) fn hold(&self) {
+    pub(crate) fn block_syncs(&self) {
         self.disk.hold_syncs();
     }
 
     /// Polls `future` once, unblocks fsyncs and waits for the result. Anything that the first poll
     /// proposes joins the queued batch.
-    pub(crate) fn settle<F: Future>(&self, future: F) -> F::Output {
+    pub(crate) fn release_and_wait<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         let polled = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         self.disk.release_syncs();
@@ -195,10 +195,10 @@ impl Store {
     fn read<T>(&self, key: &str, read: impl Fn(&View, &RequestContext) -> Result<T>) -> T {
         let ctx = self.context(key.as_bytes());
         match read(&self.storage.view().unwrap(), &ctx) {
-            Err(Error::LeaseLapsed) => {
+            Err(Error::LeaseExpired) => {
                 read(&block_on(self.storage.view_by_index(&ctx)).unwrap(), &ctx).unwrap()
             }
-            answer => answer.unwrap(),
+            result => result.unwrap(),
         }
     }
 }
@@ -251,16 +251,16 @@ impl Wake for Unpark {
 /// The transport and event listener of a store with no other stores and no scheduler. Records fatal
 /// errors.
 #[derive(Debug, Default)]
-pub(crate) struct Alone(Mutex<Vec<String>>);
+pub(crate) struct Standalone(Mutex<Vec<String>>);
 
-impl Alone {
+impl Standalone {
     /// Returns the reported fatal errors in order.
-    pub(crate) fn said(&self) -> Vec<String> {
+    pub(crate) fn errors(&self) -> Vec<String> {
         self.0.lock().unwrap().clone()
     }
 }
 
-impl Transport for Alone {
+impl Transport for Standalone {
     fn send(&self, messages: Vec<StoreMessage>) {
         panic!("unexpected messages from a standalone store: {messages:?}");
     }
@@ -270,11 +270,11 @@ impl Transport for Alone {
     }
 }
 
-impl Events for Alone {
+impl Events for Standalone {
     fn report(&self, _: RegionReport) {}
-    fn ask_region(&self, _: RegionId) {}
+    fn fetch_region(&self, _: RegionId) {}
     fn ask_split(&self, _: Region, _: Vec<Bytes>) {}
-    fn was_split(&self, _: Vec<Region>) {}
+    fn report_split(&self, _: Vec<Region>) {}
 
     fn stopped(&self, error: &raftstore::Error) {
         self.0.lock().unwrap().push(error.to_string());

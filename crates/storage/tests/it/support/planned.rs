@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use engine::{Engine, Error, Family, MemoryEngine, Result, Snapshot, Statistics, WriteBatch};
+use engine::{ColumnFamily, Engine, Error, MemoryEngine, Result, Snapshot, Statistics, WriteBatch};
 use types::{Bytes, KeyRange};
 
 /// An in-memory engine whose writes follow a fault plan.
@@ -77,7 +77,7 @@ impl Engine for PlannedEngine {
         self.memory.sync()
     }
 
-    fn delete_range(&self, family: Family, range: &KeyRange) -> Result<()> {
+    fn delete_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
         self.change(|| self.memory.delete_range(family, range))
     }
 
@@ -89,11 +89,11 @@ impl Engine for PlannedEngine {
         self.memory.compact()
     }
 
-    fn approximate_size(&self, family: Family, range: &KeyRange) -> Result<u64> {
+    fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         self.memory.approximate_size(family, range)
     }
 
-    fn middle_key(&self, family: Family, range: &KeyRange) -> Result<Option<Bytes>> {
+    fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>> {
         self.memory.middle_key(family, range)
     }
 

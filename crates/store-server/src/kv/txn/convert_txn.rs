@@ -105,7 +105,7 @@ pub(crate) fn lock_kind(kind: LockKind) -> kvrpcpb::Op {
 /// Formats a key error as a message. Applications match on TiKV's error names to decide whether to
 /// retry the transaction, so those names are included.
 fn text(error: &KeyError) -> String {
-    let known_as = match error {
+    let tikv_name = match error {
         KeyError::WriteConflict { .. } => "write conflict",
         KeyError::TxnLockNotFound { .. } => "TxnLockNotFound",
         KeyError::PessimisticLockNotFound { .. } => "PessimisticLockNotFound",
@@ -113,7 +113,7 @@ fn text(error: &KeyError) -> String {
         KeyError::Committed { .. } => "Committed",
         _ => return error.to_string(),
     };
-    format!("{known_as}: {error}")
+    format!("{tikv_name}: {error}")
 }
 
 /// Converts a key error to protobuf. An error without a dedicated field is sent as `abort`, which
@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_have_the_words_that_programs_look_for() {
+    fn error_messages_contain_tikv_error_names() {
         let (start_ts, key) = (TimeStamp(1), Bytes::from_static(b"k"));
         let missing = key_error(KeyError::TxnLockNotFound { start_ts, key: key.clone() });
         assert!(missing.retryable.contains("TxnLockNotFound"), "{missing:?}");

@@ -7,7 +7,7 @@ use std::{future::Future, time::Duration};
 
 use prost::Message as _;
 use proto::kvrpcpb::LockInfo;
-use rpc::admission::memory_quota::Held;
+use rpc::admission::memory_quota::Reservation;
 use storage::Error;
 use txn::Lock;
 use types::{Bytes, KeyRange};
@@ -29,25 +29,25 @@ type Page = (Vec<(Bytes, Lock)>, Option<Bytes>);
 /// or if the locks can never fit in the quota.
 pub(crate) async fn list<F>(
     reads: &Reads,
-    time_max: Duration,
+    timeout: Duration,
     range: KeyRange,
     limit: u32,
-    mut look: impl FnMut(KeyRange, usize) -> F,
+    mut scan_page: impl FnMut(KeyRange, usize) -> F,
 ) -> Result<Vec<LockInfo>, Error>
 where
     F: Future<Output = Result<Page, Error>>,
 {
     let limit = if limit == 0 { usize::MAX } else { limit as usize };
-    let ends = reads.ends_after(time_max);
+    let deadline = reads.deadline_after(timeout);
     let mut listed = FoundLocks::new(reads.memory().begin());
     let mut rest = range.clone();
     while listed.locks.len() < limit {
-        let (found, next) = look(rest.clone(), limit - listed.locks.len()).await?;
+        let (found, next) = scan_page(rest.clone(), limit - listed.locks.len()).await?;
         listed.extend(found);
         if !listed.held.grow(listed.bytes) {
             let bytes = listed.bytes;
             drop(listed);
-            listed = FoundLocks::new(reads.room_for(bytes, ends).await?);
+            listed = FoundLocks::new(reads.wait_for_memory(bytes, deadline).await?);
             rest = range.clone();
             continue;
         }
@@ -65,11 +65,11 @@ where
 struct FoundLocks {
     locks: Vec<LockInfo>,
     bytes: usize,
-    held: Held,
+    held: Reservation,
 }
 
 impl FoundLocks {
-    fn new(held: Held) -> FoundLocks {
+    fn new(held: Reservation) -> FoundLocks {
         FoundLocks { locks: Vec::new(), bytes: 0, held }
     }
 
@@ -118,23 +118,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn locks_without_room_wait_and_those_without_hope_are_refused() {
+    async fn scan_waits_for_quota_and_rejects_oversized_result() {
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let pool = Pool::start("reads", 1, 1, clock.clone()).unwrap();
-        let (quota, time) = (MemoryQuota::new(1 << 20), Duration::from_secs(60));
-        let reads = Reads::new(pool, clock, time, quota.clone());
+        let (quota, timeout) = (MemoryQuota::new(1 << 20), Duration::from_secs(60));
+        let reads = Reads::new(pool, clock, timeout, quota.clone());
         let mut cx = Context::from_waker(Waker::noop());
-        let others = quota.count(vec![0; 600 << 10].into());
+        let others = quota.charge(vec![0; 600 << 10].into());
         {
-            let mut waits = pin!(list(&reads, time, KeyRange::all(), 0, pages(3)));
+            let mut scan = pin!(list(&reads, timeout, KeyRange::all(), 0, pages(3)));
             // The scan yields after each page, so poll repeatedly to reach the quota wait.
             for _ in 0..4 {
-                assert!(waits.as_mut().poll(&mut cx).is_pending());
+                assert!(scan.as_mut().poll(&mut cx).is_pending());
             }
             assert_eq!(quota.held(), 600 << 10, "a waiting scan should hold no memory");
             drop(others);
             let found = loop {
-                if let Poll::Ready(found) = waits.as_mut().poll(&mut cx) {
+                if let Poll::Ready(found) = scan.as_mut().poll(&mut cx) {
                     break found.unwrap();
                 }
             };
@@ -142,8 +142,8 @@ mod tests {
             assert!(3 << 18 <= quota.held());
         }
         assert_eq!(quota.held(), 0);
-        let refused = list(&reads, time, KeyRange::all(), 0, pages(5)).await;
-        assert!(matches!(refused, Err(Error::InvalidRequest(_))), "{refused:?}");
+        let rejected = list(&reads, timeout, KeyRange::all(), 0, pages(5)).await;
+        assert!(matches!(rejected, Err(Error::InvalidRequest(_))), "{rejected:?}");
         reads.stop();
     }
 }

@@ -28,10 +28,10 @@ use proto::kvrpcpb::{
     CheckTxnStatusResponse, CleanupRequest, CleanupResponse, LockInfo,
 };
 use rpc::{
-    auth::{Limits, Primary, Space},
+    auth::{KeyScope, Limits, Primary},
     convert::context,
 };
-use storage::Timestamps;
+use storage::TimestampOracle;
 use txn::{
     Key, KeyError, Lock, Reader, TxnRecord,
     commands::{Command, PessimisticRollback, ResolveLocks},
@@ -39,12 +39,12 @@ use txn::{
 use types::{Bytes, KeyRange, Region, RequestContext, TimeStamp, key, limits::KEY_BYTES_MAX};
 
 use super::{
-    ENDED_AT_ONCE,
+    RESOLVE_BATCH_LOCKS,
     convert_txn::found_lock,
     peers::Failure,
     status::{Status, is_pessimistic},
 };
-use crate::kv::{KvService, STEPS_OF_GET};
+use crate::kv::{GET_STEPS, KvService};
 
 /// The maximum time for which the store extrapolates from the last timestamp that it fetched from
 /// the scheduler.
@@ -79,7 +79,7 @@ struct CreatedLocks {
 }
 
 impl GuardState {
-    fn remember(&self, space: &Space, start_ts: TimeStamp, keys: &[Bytes]) {
+    fn remember(&self, space: &KeyScope, start_ts: TimeStamp, keys: &[Bytes]) {
         for key in keys {
             let hash = self.hasher.hash_one((space, start_ts.0, key));
             let mut created = lock(&self.created);
@@ -91,7 +91,7 @@ impl GuardState {
     }
 
     /// Returns true if the cache shows that a writer limited to `space` created the lock `found`.
-    fn was_created_in(&self, space: &Space, found: &LockInfo) -> bool {
+    fn was_created_in(&self, space: &KeyScope, found: &LockInfo) -> bool {
         let hash = self.hasher.hash_one((space, found.lock_version, &found.key));
         let created = lock(&self.created);
         is_inside(space, found)
@@ -104,8 +104,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Returns true if the key, primary and secondaries of `lock` are all in `space`.
-fn is_inside(space: &Space, lock: &LockInfo) -> bool {
-    space.has_all([&lock.key, &lock.primary_lock].into_iter().chain(&lock.secondaries))
+fn is_inside(space: &KeyScope, lock: &LockInfo) -> bool {
+    space.contains_all([&lock.key, &lock.primary_lock].into_iter().chain(&lock.secondaries))
 }
 
 /// The locks that a request may resolve after verification.
@@ -127,7 +127,7 @@ impl KvService {
             return Ok(());
         }
         let (fetched, at) = *lock(&self.guard().fetched);
-        let ahead = self.times().now().saturating_sub(at).min(EXTRAPOLATE_FOR) + ESTIMATE_SLACK;
+        let ahead = self.latency().now().saturating_sub(at).min(EXTRAPOLATE_FOR) + ESTIMATE_SLACK;
         if ts.physical_ms() <= fetched.physical_ms() + ahead.as_millis() as u64 {
             return Ok(());
         }
@@ -140,9 +140,9 @@ impl KvService {
     }
 
     async fn scheduler_time(&self) -> Result<TimeStamp, Failure> {
-        let now = self.placement().timestamp().await.map_err(Failure::busy)?;
+        let now = self.scheduler().timestamp().await.map_err(Failure::busy)?;
         let mut fetched = lock(&self.guard().fetched);
-        *fetched = (*fetched).max((now, self.times().now()));
+        *fetched = (*fetched).max((now, self.latency().now()));
         Ok(now)
     }
 
@@ -156,13 +156,14 @@ impl KvService {
         keys: Vec<Bytes>,
     ) -> Result<(), Failure> {
         self.require_own(limits, context, start_ts, &keys).await?;
-        if let Some(space) = limits.writable_space() {
+        if let Some(space) = limits.writable_scope() {
             self.guard().remember(space, start_ts, &keys);
         }
         Ok(())
     }
 
-    /// Fails if one of `keys` holds a lock of the transaction `start_ts` and the caller is not trusted with that transaction.
+    /// Fails if one of `keys` holds a lock of the transaction `start_ts` and the caller is not
+    /// trusted with that transaction.
     pub(crate) async fn require_own(
         &self,
         limits: &Limits,
@@ -174,12 +175,13 @@ impl KvService {
         if locks.is_empty() || self.is_trusted(limits, start_ts, &locks).await? {
             return Ok(());
         }
-        let what = format!("modify the locks of transaction {start_ts}, which also covers other keys");
-        Err(Failure::abort(limits.reject(&what)))
+        let operation =
+            format!("modify the locks of transaction {start_ts}, which also covers other keys");
+        Err(Failure::abort(limits.reject(&operation)))
     }
 
     /// Authorizes a commit at `commit_ts`, or a rollback if `commit_ts` is zero.
-    pub(crate) async fn admit_ending(
+    pub(crate) async fn admit_commit_or_rollback(
         &self,
         limits: &Limits,
         context: &RequestContext,
@@ -205,7 +207,7 @@ impl KvService {
     ) -> Result<(), Failure> {
         let claims =
             command.txns.into_iter().map(|(start_ts, end)| (start_ts, Some(end))).collect();
-        self.end_verified(limits, context, &command.keys, claims, |_| true).await
+        self.resolve_verified(limits, context, &command.keys, claims, |_| true).await
     }
 
     /// Verifies and executes a PessimisticRollback request. An empty key list means the whole
@@ -217,40 +219,41 @@ impl KvService {
         mut command: PessimisticRollback,
     ) -> Result<(), Failure> {
         let (keys, claims) = (std::mem::take(&mut command.keys), [(command.start_ts, None)].into());
-        self.end_verified(limits, context, &keys, claims, move |lock| command.is_for(lock)).await
+        self.resolve_verified(limits, context, &keys, claims, move |lock| command.matches(lock))
+            .await
     }
 
     /// Resolves the locks on `keys`, or in the whole region if `keys` is empty. Each transaction's
     /// outcome in `claims` is verified before it is applied.
-    async fn end_verified(
+    async fn resolve_verified(
         &self,
         limits: &Limits,
         context: &RequestContext,
         keys: &[Bytes],
         claims: BTreeMap<TimeStamp, Option<TimeStamp>>,
-        is_meant: impl Fn(&Lock) -> bool + Clone + Send + Sync + 'static,
+        filter: impl Fn(&Lock) -> bool + Clone + Send + Sync + 'static,
     ) -> Result<(), Failure> {
         let claims = Arc::new(claims);
         let claimed = Arc::clone(&claims);
-        let is_meant = move |lock: &Lock| claimed.contains_key(&lock.start_ts) && is_meant(lock);
+        let filter = move |lock: &Lock| claimed.contains_key(&lock.start_ts) && filter(lock);
         if !keys.is_empty() {
-            let locks = self.locks_on(context, keys, is_meant).await?;
-            return self.end_page(limits, context, locks, &claims).await;
+            let locks = self.locks_on(context, keys, filter).await?;
+            return self.resolve_page(limits, context, locks, &claims).await;
         }
         let mut rest = KeyRange::all();
         loop {
             let (page, next) =
-                self.locks(context, rest.clone(), ENDED_AT_ONCE, is_meant.clone()).await?;
+                self.locks(context, rest.clone(), RESOLVE_BATCH_LOCKS, filter.clone()).await?;
             let locks =
-                page.into_iter().filter(|(key, _)| self.may_touch(key)).map(found_lock).collect();
-            self.end_page(limits, context, locks, &claims).await?;
+                page.into_iter().filter(|(key, _)| self.may_access(key)).map(found_lock).collect();
+            self.resolve_page(limits, context, locks, &claims).await?;
             let Some(next) = next else { return Ok(()) };
             rest.start = next;
-            runtime::aside::turn().await;
+            runtime::offload::enter_heavy().await;
         }
     }
 
-    async fn end_page(
+    async fn resolve_page(
         &self,
         limits: &Limits,
         context: &RequestContext,
@@ -281,7 +284,8 @@ impl KvService {
     }
 
     async fn write(&self, context: &RequestContext, command: impl Command) -> Result<(), Failure> {
-        self.known(std::pin::pin!(self.storage().txn_write(context, command))).await??;
+        self.await_split_reports(std::pin::pin!(self.storage().txn_write(context, command)))
+            .await??;
         Ok(())
     }
 
@@ -337,7 +341,7 @@ impl KvService {
         start_ts: TimeStamp,
         locks: &[LockInfo],
     ) -> Result<bool, Failure> {
-        let Some(space) = limits.writable_space() else { return Ok(false) };
+        let Some(space) = limits.writable_scope() else { return Ok(false) };
         if !locks.iter().all(|lock| is_inside(space, lock)) {
             return Ok(false);
         }
@@ -350,7 +354,7 @@ impl KvService {
     /// Returns true if `locks` is not empty and a writer with the caller's prefix created all of
     /// them on this store.
     fn are_created_by(&self, limits: &Limits, locks: &[LockInfo]) -> bool {
-        let Some(space) = limits.writable_space() else { return false };
+        let Some(space) = limits.writable_scope() else { return false };
         !locks.is_empty() && locks.iter().all(|lock| self.guard().was_created_in(space, lock))
     }
 
@@ -359,18 +363,18 @@ impl KvService {
         &self,
         context: &RequestContext,
         keys: &[Bytes],
-        is_meant: impl Fn(&Lock) -> bool + Send + Sync + 'static,
+        filter: impl Fn(&Lock) -> bool + Send + Sync + 'static,
     ) -> Result<Vec<LockInfo>, Failure> {
-        let (steps, keys) = (STEPS_OF_GET * keys.len(), self.checked_keys(context, keys)?);
-        let look = move |snapshot: &dyn Snapshot, _: &Region| {
+        let (steps, keys) = (GET_STEPS * keys.len(), self.checked_keys(context, keys)?);
+        let read_fn = move |snapshot: &dyn Snapshot, _: &Region| {
             let (reader, mut locks) = (Reader::new(snapshot), Vec::new());
             for key in &keys {
-                let lock = reader.load_lock(&Key::new(key.clone()))?.filter(&is_meant);
+                let lock = reader.load_lock(&Key::new(key.clone()))?.filter(&filter);
                 locks.extend(lock.map(|lock| found_lock((key.clone(), lock))));
             }
             Ok(locks)
         };
-        Ok(self.look_at_records(context, steps, look).await?)
+        Ok(self.read_mvcc(context, steps, read_fn).await?)
     }
 
     /// Checks that `keys` are valid and in the request's region. Returns them in their original
@@ -403,12 +407,12 @@ impl KvService {
         limits: &Limits,
         request: &CheckTxnStatusRequest,
     ) -> Result<Option<CheckTxnStatusResponse>, Failure> {
-        let (named, start_ts) = (&request.primary_key, TimeStamp(request.lock_ts));
+        let (requested_key, start_ts) = (&request.primary_key, TimeStamp(request.lock_ts));
         let context = context(request.context.as_ref());
         self.storage().check_cluster(&context)?;
-        let primary = limits.space().map_or(Primary::Inside, |space| space.primary(named));
+        let primary = limits.scope().map_or(Primary::Inside, |space| space.primary(requested_key));
         if primary == Primary::Inside {
-            let keys = std::slice::from_ref(named);
+            let keys = std::slice::from_ref(requested_key);
             let locks =
                 self.locks_on(&context, keys, move |lock| lock.start_ts == start_ts).await?;
             // Searching all stores is only worth the cost if the client is rolling back its own
@@ -426,50 +430,53 @@ impl KvService {
         self.check_issued(reader_ts).await?;
         let now = scheduler_time.min(TimeStamp(request.current_ts));
         let retry = || retry_soon(request, now);
-        let is_own = |lock: &LockInfo| self.may_touch(&lock.key);
+        let is_own = |lock: &LockInfo| self.may_access(&lock.key);
 
         // Find the lock that the caller encountered.
-        let met = match primary {
+        let encountered = match primary {
             Primary::Inside => {
-                let status = self.status_at(named, start_ts, reader_ts, now).await?;
+                let status = self.status_at(requested_key, start_ts, reader_ts, now).await?;
                 let needs_proof = status.is_unwritten()
                     && !request.resolving_pessimistic_lock
                     && (request.rollback_if_not_exist || !matches!(status, Status::Missing));
                 let is_proof =
-                    |lock: &LockInfo| lock.primary_lock == named && !is_pessimistic(lock);
-                let met =
+                    |lock: &LockInfo| lock.primary_lock == requested_key && !is_pessimistic(lock);
+                let encountered =
                     if needs_proof { self.find_lock(start_ts, is_proof).await? } else { None };
-                match met {
-                    Some(met) => met,
+                match encountered {
+                    Some(encountered) => encountered,
                     None => return direct_response(request, status, now).map(Some),
                 }
             }
             Primary::Of(key) => match self.peek_status(&key, start_ts).await? {
-                Status::NotPrimary(met) => *met,
+                Status::NotPrimary(encountered) => *encountered,
                 status => return Ok(Some(outcome(request, status).unwrap_or_else(|_| retry()))),
             },
             Primary::Unnamed => match self.find_lock(start_ts, is_own).await? {
-                Some(met) => met,
+                Some(encountered) => encountered,
                 None => return Ok(Some(retry())),
             },
             // Stores running an older version do not redact the primary key, so the caller may know
             // it.
             Primary::Outside => {
-                let met =
-                    self.find_lock(start_ts, |lock| is_own(lock) && lock.primary_lock == named);
-                met.await?.ok_or_else(|| {
-                    let what = format!("check the status of transaction {start_ts} at key {}", key::display(named));
-                    Failure::abort(limits.reject(&what))
+                let encountered = self
+                    .find_lock(start_ts, |lock| is_own(lock) && lock.primary_lock == requested_key);
+                encountered.await?.ok_or_else(|| {
+                    let operation = format!(
+                        "check the status of transaction {start_ts} at key {}",
+                        key::display(requested_key)
+                    );
+                    Failure::abort(limits.reject(&operation))
                 })?
             }
         };
-        let status = self.status_of(&met, reader_ts, now).await?;
+        let status = self.status_of(&encountered, reader_ts, now).await?;
         Ok(Some(match outcome(request, status) {
             Ok(response) => response,
-            Err(status) if is_pessimistic(&met) && status.frees(&met, now) => {
-                ended(Action::LockNotExistDoNothing)
+            Err(status) if is_pessimistic(&encountered) && status.frees(&encountered, now) => {
+                finished_response(Action::LockNotExistDoNothing)
             }
-            Err(_) => live(request, &met, Action::NoAction),
+            Err(_) => live_response(request, &encountered, Action::NoAction),
         }))
     }
 
@@ -507,7 +514,7 @@ impl KvService {
         let keys = self.checked_keys(&context, &request.keys)?;
         // CheckSecondaryLocks stops at the first key without a prewrite lock, and rolls that key
         // back unless it has a commit or rollback record. Find the key that it would roll back.
-        let look = move |snapshot: &dyn Snapshot, _: &Region| {
+        let read_fn = move |snapshot: &dyn Snapshot, _: &Region| {
             let mut reader = Reader::new(snapshot);
             for user_key in &keys {
                 let key = Key::new(user_key.clone());
@@ -521,8 +528,8 @@ impl KvService {
             }
             Ok(None)
         };
-        let steps = STEPS_OF_GET * request.keys.len();
-        let Some(unwritten) = self.look_at_records(&context, steps, look).await? else {
+        let steps = GET_STEPS * request.keys.len();
+        let Some(unwritten) = self.read_mvcc(&context, steps, read_fn).await? else {
             return Ok(None);
         };
         if self.is_trusted(limits, start_ts, &[]).await? {
@@ -549,12 +556,14 @@ impl KvService {
 
 /// Builds the error for a claim that the transaction's primary does not confirm.
 fn unproven(limits: &Limits, start_ts: TimeStamp, claim: Option<TimeStamp>) -> Failure {
-    let what = match claim {
+    let operation = match claim {
         None => format!("release the locks of transaction {start_ts}"),
         Some(TimeStamp::ZERO) => format!("roll back transaction {start_ts}"),
         Some(commit_ts) => format!("commit transaction {start_ts} at {commit_ts}"),
     };
-    Failure::abort(limits.reject(&format!("{what}: its primary key does not record that outcome")))
+    Failure::abort(
+        limits.reject(&format!("{operation}: its primary key does not record that outcome")),
+    )
 }
 
 /// Builds the response for a transaction that is committed, is rolled back or has a live primary
@@ -567,8 +576,8 @@ fn outcome(
         Status::Committed(TimeStamp(commit_version)) => {
             Ok(CheckTxnStatusResponse { commit_version, ..Default::default() })
         }
-        Status::RolledBack(action) => Ok(ended(action)),
-        Status::Live { lock, action } => Ok(live(request, &lock, action)),
+        Status::RolledBack(action) => Ok(finished_response(action)),
+        Status::Live { lock, action } => Ok(live_response(request, &lock, action)),
         other => Err(other),
     }
 }
@@ -589,26 +598,28 @@ fn direct_response(
                 ..Default::default()
             })))
         }
-        Err(Status::Released) => Ok(ended(Action::TtlExpirePessimisticRollback)),
+        Err(Status::Released) => Ok(finished_response(Action::TtlExpirePessimisticRollback)),
         Err(_) if !request.rollback_if_not_exist => {
             let (start_ts, primary) = (TimeStamp(request.lock_ts), request.primary_key.clone());
             Err(KeyError::TxnNotFound { start_ts, primary }.into())
         }
-        Err(_) if request.resolving_pessimistic_lock => Ok(ended(Action::LockNotExistDoNothing)),
+        Err(_) if request.resolving_pessimistic_lock => {
+            Ok(finished_response(Action::LockNotExistDoNothing))
+        }
         // Do not return TxnNotFound, because client-go would retry this request without backing
         // off.
         Err(_) => Ok(retry_soon(request, now)),
     }
 }
 
-fn ended(action: Action) -> CheckTxnStatusResponse {
+fn finished_response(action: Action) -> CheckTxnStatusResponse {
     CheckTxnStatusResponse { action: action.into(), ..Default::default() }
 }
 
 /// Builds the response for a live transaction. The returned lock contains only the requested key
 /// and hides async commit, so the client cannot learn other keys and does not start its own
 /// recovery.
-fn live(
+fn live_response(
     request: &CheckTxnStatusRequest,
     lock: &LockInfo,
     action: Action,
@@ -626,7 +637,11 @@ fn live(
         txn_size: lock.txn_size,
         ..LockInfo::default()
     };
-    CheckTxnStatusResponse { lock_ttl, lock_info: Some(Box::new(lock)), ..ended(action) }
+    CheckTxnStatusResponse {
+        lock_ttl,
+        lock_info: Some(Box::new(lock)),
+        ..finished_response(action)
+    }
 }
 
 /// Builds a response that shows the transaction as about to expire, so that the client soon retries
@@ -634,5 +649,5 @@ fn live(
 fn retry_soon(request: &CheckTxnStatusRequest, now: TimeStamp) -> CheckTxnStatusResponse {
     let age = now.physical_ms().saturating_sub(TimeStamp(request.lock_ts).physical_ms());
     let lock = LockInfo { lock_ttl: age + RETRY_AFTER_MS, ..LockInfo::default() };
-    live(request, &lock, Action::NoAction)
+    live_response(request, &lock, Action::NoAction)
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use storage::{Pending, Waiting};
+use storage::{LockWaitEnv, WaitFuture};
 use txn::{KeyError, LockInfo, WaitFor};
 use types::{Bytes, TimeStamp};
 
@@ -16,19 +16,23 @@ pub(crate) struct LockWaiter<'a> {
     pub(crate) tag: Bytes,
 }
 
-impl Waiting for LockWaiter<'_> {
-    fn sleep(&self, duration: Duration) -> Pending<'_, ()> {
+impl LockWaitEnv for LockWaiter<'_> {
+    fn sleep(&self, duration: Duration) -> WaitFuture<'_, ()> {
         Box::pin(tokio::time::sleep(duration))
     }
 
-    fn later(&self, after: Duration, then: Box<dyn FnOnce() + Send>) {
+    fn run_after(&self, after: Duration, then: Box<dyn FnOnce() + Send>) {
         tokio::spawn(async move {
             tokio::time::sleep(after).await;
             then();
         });
     }
 
-    fn deadlock<'a>(&'a self, start_ts: TimeStamp, locked: &'a LockInfo) -> Pending<'a, KeyError> {
+    fn deadlock<'a>(
+        &'a self,
+        start_ts: TimeStamp,
+        locked: &'a LockInfo,
+    ) -> WaitFuture<'a, KeyError> {
         let (key, tag) = (locked.key.clone(), self.tag.clone());
         let edge = WaitFor { start_ts, wait_for_ts: locked.start_ts, key, tag };
         match self.kv.detector() {
@@ -37,7 +41,7 @@ impl Waiting for LockWaiter<'_> {
         }
     }
 
-    fn expiry<'a>(&'a self, locked: &'a LockInfo, now: TimeStamp) -> Pending<'a, ()> {
+    fn expiry<'a>(&'a self, locked: &'a LockInfo, now: TimeStamp) -> WaitFuture<'a, ()> {
         // A lock is still valid in the last millisecond of its TTL, and expires in the next.
         let end = |ttl: u64| locked.start_ts.physical_ms().saturating_add(ttl).saturating_add(1);
         Box::pin(async move {

@@ -29,11 +29,11 @@ use proto::kvrpcpb::{
     ScanResponse, TxnHeartBeatRequest, TxnHeartBeatResponse,
 };
 use rpc::{
-    admission::memory_quota::Held,
+    admission::memory_quota::Reservation,
     convert::{self, context},
 };
-use runtime::aside;
-use storage::Wanted;
+use runtime::offload;
+use storage::ReadTarget;
 use txn::{
     FoundKey, KeyError, Lock, Read, ScanOptions,
     commands::{
@@ -45,10 +45,9 @@ use txn::{
 use types::{Bytes, KeyRange, Region, RequestContext, TimeStamp, limits};
 
 use super::{
-    KvService, STEPS_OF_GET,
-    errors::{Answer, KeyAnswer},
-    held_by,
-    reads::{Allowed, turn_for},
+    GET_STEPS, KvService, attach_reservation,
+    errors::{ErrorResponse, KeyErrorResponse},
+    reads::{ReadBudget, offload_if_large},
     txn::{
         convert_txn::{key_error, lock_to_proto, pair},
         lock_waits::LockWaiter,
@@ -66,32 +65,32 @@ pub(crate) enum OnMissing {
 }
 
 /// The number of locks resolved per batch when a request lists no keys.
-pub(crate) const ENDED_AT_ONCE: usize = 256;
+pub(crate) const RESOLVE_BATCH_LOCKS: usize = 256;
 /// The number of locks scanned from one snapshot before yielding to other requests.
-const LOCKS_LISTED_AT_ONCE: usize = 4096;
+const SCAN_BATCH_LOCKS: usize = 4096;
 /// Reads that cost more cursor steps than this start in the read pool.
 const STEPS_INLINE: usize = limits::READ_STEPS_INLINE as usize;
 
 impl KvService {
     pub(crate) async fn kv_get(&self, mut request: GetRequest) -> GetResponse {
         if let Err(error) = self.check_issued(TimeStamp(request.version)).await {
-            return GetResponse::refused_by(error);
+            return GetResponse::from_key_error(error);
         }
         if request.need_commit_ts {
-            mind_committed_locks(&mut request.context);
+            clear_committed_locks(&mut request.context);
         }
         let context = context(request.context.as_ref());
         let read = convert_txn::read(request.context.as_ref(), request.version);
         let key = &request.key;
-        let wanted = Wanted::Keys(std::slice::from_ref(key));
+        let wanted = ReadTarget::Keys(std::slice::from_ref(key));
         let got = self
             .storage()
             .txn_read(&context, wanted, &read, |read, snapshot, _| read.find(snapshot, key));
-        let got = self.known(pin!(got)).await;
+        let got = self.await_split_reports(pin!(got)).await;
         let got = match got {
-            Ok(Ok(Some((at, value)))) => match self.hold(value) {
+            Ok(Ok(Some((at, value)))) => match self.charge_memory(value) {
                 Some(value) => {
-                    turn_for(value.len()).await;
+                    offload_if_large(value.len()).await;
                     Ok(Ok(Some((at, value))))
                 }
                 // The memory quota cannot fit this value right now. Wait for quota and read it
@@ -99,16 +98,16 @@ impl KvService {
                 None => {
                     let key = key.clone();
                     let find =
-                        move |_: &Allowed<'_>,
+                        move |_: &ReadBudget<'_>,
                               read: &Read<'_>,
                               snapshot: &dyn Snapshot,
                               _: &Region| read.find(snapshot, &key);
                     let got =
                         self.read_as_of(request.context.clone(), request.version, wanted, find);
-                    let held = |(got, held): (Result<Option<_>, _>, Held)| {
+                    let held = |(got, held): (Result<Option<_>, _>, Reservation)| {
                         got.map(|found| found.map(|(at, value)| (at, held.keep(value))))
                     };
-                    self.known(pin!(got)).await.map(held)
+                    self.await_split_reports(pin!(got)).await.map(held)
                 }
             },
             got => got,
@@ -119,22 +118,23 @@ impl KvService {
                 GetResponse { value, commit_ts, ..GetResponse::default() }
             }
             Ok(Ok(None)) => GetResponse { not_found: true, ..GetResponse::default() },
-            Ok(Err(error)) => GetResponse::refused_by(error),
+            Ok(Err(error)) => GetResponse::from_key_error(error),
             Err(error) => GetResponse::failed(&error),
         }
     }
 
     pub(crate) async fn kv_batch_get(&self, mut request: BatchGetRequest) -> BatchGetResponse {
         if request.need_commit_ts {
-            mind_committed_locks(&mut request.context);
+            clear_committed_locks(&mut request.context);
         }
         let keys = Arc::new(request.keys);
-        let (wanted, keys_to_read) = (Wanted::Keys(&keys), Arc::clone(&keys));
-        let read = move |_: &Allowed<'_>, read: &Read<'_>, snapshot: &dyn Snapshot, _: &Region| {
-            read.batch_get(snapshot, &keys_to_read)
-        };
+        let (wanted, keys_to_read) = (ReadTarget::Keys(&keys), Arc::clone(&keys));
+        let read = move |_: &ReadBudget<'_>,
+                         read: &Read<'_>,
+                         snapshot: &dyn Snapshot,
+                         _: &Region| { read.batch_get(snapshot, &keys_to_read) };
         let got = self.read_as_of(request.context, request.version, wanted, read);
-        match self.known(pin!(got)).await {
+        match self.await_split_reports(pin!(got)).await {
             Ok((Ok(found), held)) => {
                 let pair_of = |(key, found): FoundKey| {
                     let commit_ts = match &found {
@@ -145,10 +145,10 @@ impl KvService {
                     proto::kvrpcpb::KvPair { commit_ts, ..pair }
                 };
                 let mut pairs: Vec<_> = found.into_iter().map(pair_of).collect();
-                held_by(&mut pairs, held);
+                attach_reservation(&mut pairs, held);
                 BatchGetResponse { pairs, ..BatchGetResponse::default() }
             }
-            Ok((Err(error), _)) => BatchGetResponse::refused_by(error),
+            Ok((Err(error), _)) => BatchGetResponse::from_key_error(error),
             Err(error) => BatchGetResponse::failed(&error),
         }
     }
@@ -166,24 +166,24 @@ impl KvService {
             key_only: request.key_only,
             sample_step: request.sample_step as usize,
         };
-        let (wanted, range_to_read) = (Wanted::Range(&range), range.clone());
+        let (wanted, range_to_read) = (ReadTarget::Range(&range), range.clone());
         let read =
-            move |_: &Allowed<'_>, read: &Read<'_>, snapshot: &dyn Snapshot, region: &Region| {
+            move |_: &ReadBudget<'_>, read: &Read<'_>, snapshot: &dyn Snapshot, region: &Region| {
                 let range = range_to_read.intersect(&storage::user_range(region));
                 read.scan(snapshot, &range, &options)
             };
         let scanned = self.read_as_of(request.context, request.version, wanted, read);
-        match self.known(pin!(scanned)).await {
+        match self.await_split_reports(pin!(scanned)).await {
             Ok((Ok(found), held)) => {
                 let found = found.into_iter().map(|found| match found {
                     Ok(found) => pair(found.key, Ok(found.value)),
                     Err(error) => pair(convert_txn::key_of(&error), Err(error)),
                 });
                 let mut pairs: Vec<_> = found.collect();
-                held_by(&mut pairs, held);
+                attach_reservation(&mut pairs, held);
                 ScanResponse { pairs, ..ScanResponse::default() }
             }
-            Ok((Err(error), _)) => ScanResponse::refused_by(error),
+            Ok((Err(error), _)) => ScanResponse::from_key_error(error),
             Err(error) => ScanResponse::failed(&error),
         }
     }
@@ -197,37 +197,37 @@ impl KvService {
         &self,
         context: Option<Context>,
         version: u64,
-        wanted: Wanted<'_>,
-        read: impl Fn(&Allowed<'_>, &Read<'_>, &dyn Snapshot, &Region) -> Result<T, txn::Error>
+        wanted: ReadTarget<'_>,
+        read: impl Fn(&ReadBudget<'_>, &Read<'_>, &dyn Snapshot, &Region) -> Result<T, txn::Error>
         + Send
         + Sync
         + 'static,
-    ) -> Result<(Result<T, KeyError>, Held), storage::Error> {
+    ) -> Result<(Result<T, KeyError>, Reservation), storage::Error> {
         if let Err(error) = self.check_issued(TimeStamp(version)).await {
             return Ok((Err(error), self.reads().memory().begin()));
         }
         let route = convert::context(context.as_ref());
         let steps = match wanted {
-            Wanted::Keys(keys) => STEPS_OF_GET * keys.len(),
-            Wanted::Range(_) => 0,
-            Wanted::Ranges(ranges) => STEPS_OF_GET * ranges.len(),
+            ReadTarget::Keys(keys) => GET_STEPS * keys.len(),
+            ReadTarget::Range(_) => 0,
+            ReadTarget::Ranges(ranges) => GET_STEPS * ranges.len(),
         };
-        let time_max = self.time_of(context.as_ref());
+        let timeout = self.timeout_for(context.as_ref());
         let (context, read) = (Arc::new(context), Arc::new(read));
-        let mut leader_is_asked = false;
+        let mut use_read_index = false;
         loop {
             let at = convert_txn::read((*context).as_ref(), version);
             let view = match self.storage().txn_view(&route, wanted, &at).await? {
                 Ok(view) => view,
                 Err(error) => return Ok((Err(error), self.reads().memory().begin())),
             };
-            let is_kept = leader_is_asked || !view.is_leased();
+            let keep_view = use_read_index || !view.is_leased();
             // Drop the snapshot if the read has to queue and can take a new one under the lease. A
             // snapshot held while waiting would keep all concurrent writes in memory.
-            let mut kept = Some(view).filter(|_| is_kept || steps <= STEPS_INLINE);
+            let mut kept = Some(view).filter(|_| keep_view || steps <= STEPS_INLINE);
             let (context, read) = (Arc::clone(&context), Arc::clone(&read));
             let storage = self.storage().clone();
-            let attempt = move |allowed: &Allowed<'_>| {
+            let attempt = move |budget: &ReadBudget<'_>| {
                 let at = convert_txn::read((*context).as_ref(), version);
                 let view = match kept.take() {
                     Some(view) => view,
@@ -236,14 +236,14 @@ impl KvService {
                         Err(error) => return Ok(Err(error)),
                     },
                 };
-                if is_kept {
+                if keep_view {
                     kept = Some(view.clone());
                 }
-                let view = view.metered(allowed.meter);
-                view.read(&at, |at, snapshot, region| read(allowed, at, snapshot, region))
+                let view = view.metered(budget.meter);
+                view.read(&at, |at, snapshot, region| read(budget, at, snapshot, region))
             };
-            match self.reads().run(steps, time_max, attempt).await {
-                Err(storage::Error::LeaseLapsed) if !is_kept => leader_is_asked = true,
+            match self.reads().run(steps, timeout, attempt).await {
+                Err(storage::Error::LeaseExpired) if !keep_view => use_read_index = true,
                 done => return done,
             }
         }
@@ -254,7 +254,9 @@ impl KvService {
         let is_retry = request.context.as_ref().is_some_and(|context| context.is_retry_request);
         let command = match prewrite(request, is_retry) {
             Ok(command) => command,
-            Err(reason) => return PrewriteResponse::refused_by(KeyError::InvalidRequest(reason)),
+            Err(reason) => {
+                return PrewriteResponse::from_key_error(KeyError::InvalidRequest(reason));
+            }
         };
         if let Some(limits) = self.limits()
             && let Err(failure) =
@@ -262,10 +264,10 @@ impl KvService {
         {
             return failure.into_response();
         }
-        self.run(&context, command, |answer, response: &mut PrewriteResponse| {
-            response.errors = answer.errors.into_iter().map(key_error).collect();
-            response.min_commit_ts = answer.min_commit_ts.0;
-            response.one_pc_commit_ts = answer.one_pc_commit_ts.0;
+        self.run(&context, command, |result, response: &mut PrewriteResponse| {
+            response.errors = result.errors.into_iter().map(key_error).collect();
+            response.min_commit_ts = result.min_commit_ts.0;
+            response.one_pc_commit_ts = result.one_pc_commit_ts.0;
         })
         .await
     }
@@ -288,7 +290,8 @@ impl KvService {
         };
         if let Some(limits) = self.limits() {
             let (keys, start_ts, commit_ts) = (&command.keys, command.start_ts, command.commit_ts);
-            let admitted = self.admit_ending(limits, &context, keys, start_ts, commit_ts);
+            let admitted =
+                self.admit_commit_or_rollback(limits, &context, keys, start_ts, commit_ts);
             if let Err(failure) = Box::pin(admitted).await {
                 return failure.into_response();
             }
@@ -306,8 +309,13 @@ impl KvService {
         let context = context(request.context.as_ref());
         let start_ts = TimeStamp(request.start_version);
         if let Some(limits) = self.limits() {
-            let admitted =
-                self.admit_ending(limits, &context, &request.keys, start_ts, TimeStamp::ZERO);
+            let admitted = self.admit_commit_or_rollback(
+                limits,
+                &context,
+                &request.keys,
+                start_ts,
+                TimeStamp::ZERO,
+            );
             if let Err(failure) = Box::pin(admitted).await {
                 return failure.into_response();
             }
@@ -471,7 +479,7 @@ impl KvService {
         };
         if let Some(limits) = self.limits() {
             if let Err(error) = self.check_issued(command.for_update_ts).await {
-                return PessimisticLockResponse::refused_by(error);
+                return PessimisticLockResponse::from_key_error(error);
             }
             let admitted = self.admit_locks(limits, &context, command.start_ts, command.keys());
             if let Err(failure) = Box::pin(admitted).await {
@@ -480,21 +488,24 @@ impl KvService {
         }
         let tag = request.context.map(|context| context.resource_group_tag).unwrap_or_default();
         let waiter = LockWaiter { kv: self, tag };
-        let answer = self.known(pin!(self.storage().txn_lock(&context, command, &waiter))).await;
-        let mut response = answered(answer, |answer, response: &mut PessimisticLockResponse| {
-            if is_forced {
-                response.results = answer.results.into_iter().map(forced).collect();
-                return;
-            }
-            for locked in answer.results {
-                if with_values || with_existence {
-                    response.not_founds.push(!locked.exists);
+        let result = self
+            .await_split_reports(pin!(self.storage().txn_lock(&context, command, &waiter)))
+            .await;
+        let mut response =
+            into_response(result, |result, response: &mut PessimisticLockResponse| {
+                if is_forced {
+                    response.results = result.results.into_iter().map(force_lock_result).collect();
+                    return;
                 }
-                if with_values {
-                    response.values.push(locked.value.unwrap_or_default());
+                for locked in result.results {
+                    if with_values || with_existence {
+                        response.not_founds.push(!locked.exists);
+                    }
+                    if with_values {
+                        response.values.push(locked.value.unwrap_or_default());
+                    }
                 }
-            }
-        });
+            });
         if is_forced && response.errors.iter().any(|error| error.locked.is_some()) {
             // A ForceLock client expects a per-key result even if the lock wait timed out.
             let kind = PessimisticLockKeyResultType::LockResultFailed;
@@ -522,8 +533,8 @@ impl KvService {
             return self.run(&context, command, |(), _| {}).await;
         }
         let wanted = command.clone();
-        let of = |keys| PessimisticRollback { keys, ..command.clone() };
-        self.end_locks(&context, move |lock| wanted.is_for(lock), of).await
+        let make_command = |keys| PessimisticRollback { keys, ..command.clone() };
+        self.resolve_region_locks(&context, move |lock| wanted.matches(lock), make_command).await
     }
 
     pub(crate) async fn kv_resolve_lock(&self, request: ResolveLockRequest) -> ResolveLockResponse {
@@ -531,8 +542,9 @@ impl KvService {
         let txns: BTreeMap<TimeStamp, TimeStamp> = if request.txn_infos.is_empty() {
             [(TimeStamp(request.start_version), TimeStamp(request.commit_version))].into()
         } else {
-            let of = |txn: &proto::kvrpcpb::TxnInfo| (TimeStamp(txn.txn), TimeStamp(txn.status));
-            request.txn_infos.iter().map(of).collect()
+            let to_entry =
+                |txn: &proto::kvrpcpb::TxnInfo| (TimeStamp(txn.txn), TimeStamp(txn.status));
+            request.txn_infos.iter().map(to_entry).collect()
         };
         if let Some(limits) = self.limits() {
             let command = ResolveLocks { keys: request.keys, txns };
@@ -544,31 +556,40 @@ impl KvService {
             return self.run(&context, command, |_, _| {}).await;
         }
         let txns = Arc::new(txns);
-        let meant = Arc::clone(&txns);
-        let of = |keys| ResolveLocks { keys, txns: (*txns).clone() };
-        self.end_locks(&context, move |lock| meant.contains_key(&lock.start_ts), of).await
+        let target_txns = Arc::clone(&txns);
+        let to_entry = |keys| ResolveLocks { keys, txns: (*txns).clone() };
+        self.resolve_region_locks(
+            &context,
+            move |lock| target_txns.contains_key(&lock.start_ts),
+            to_entry,
+        )
+        .await
     }
 
     /// Runs `command` on all locks in the region that match `filter`, one batch at a time.
-    async fn end_locks<C: Command, A: KeyAnswer>(
+    async fn resolve_region_locks<C: Command, A: KeyErrorResponse>(
         &self,
         context: &RequestContext,
-        is_meant: impl Fn(&Lock) -> bool + Send + Sync + 'static,
+        filter: impl Fn(&Lock) -> bool + Send + Sync + 'static,
         command: impl Fn(Vec<Bytes>) -> C,
     ) -> A {
-        let (mut from, is_meant) = (KeyRange::all(), Arc::new(is_meant));
+        let (mut from, filter) = (KeyRange::all(), Arc::new(filter));
         loop {
-            let wanted = Arc::clone(&is_meant);
-            let found = self.locks(context, from.clone(), ENDED_AT_ONCE, move |lock| wanted(lock));
+            let wanted = Arc::clone(&filter);
+            let found =
+                self.locks(context, from.clone(), RESOLVE_BATCH_LOCKS, move |lock| wanted(lock));
             let (locks, next) = match found.await {
                 Ok(found) => found,
                 Err(error) => return A::failed(&error),
             };
             let keys: Vec<_> = locks.into_iter().map(|(key, _)| key).collect();
             if !keys.is_empty() {
-                match self.known(pin!(self.storage().txn_write(context, command(keys)))).await {
+                match self
+                    .await_split_reports(pin!(self.storage().txn_write(context, command(keys))))
+                    .await
+                {
                     Ok(Ok(_)) => {}
-                    Ok(Err(error)) => return A::refused_by(error),
+                    Ok(Err(error)) => return A::from_key_error(error),
                     Err(error) => return A::failed(&error),
                 }
             }
@@ -576,7 +597,7 @@ impl KvService {
                 Some(next) => from.start = next,
                 None => return A::default(),
             }
-            aside::turn().await;
+            offload::enter_heavy().await;
         }
     }
 
@@ -585,61 +606,64 @@ impl KvService {
         let version = TimeStamp(request.max_version);
         let range = KeyRange { start: request.start_key, end: request.end_key };
         if let Err(error) = self.check_issued(version).await {
-            return ScanLockResponse::refused_by(error);
+            return ScanLockResponse::from_key_error(error);
         }
-        match self.storage().txn_raise(&range, version).await {
+        match self.storage().txn_raise_max_ts(&range, version).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => return ScanLockResponse::refused_by(error),
+            Ok(Err(error)) => return ScanLockResponse::from_key_error(error),
             Err(error) => return ScanLockResponse::failed(&error),
         }
-        let time = self.time_of(request.context.as_ref());
+        let timeout = self.timeout_for(request.context.as_ref());
         let context = &context;
-        let look = |rest: KeyRange, left: usize| {
-            let left = left.min(LOCKS_LISTED_AT_ONCE);
+        let scan_page = |rest: KeyRange, left: usize| {
+            let left = left.min(SCAN_BATCH_LOCKS);
             self.locks(context, rest, left, move |lock| lock.start_ts <= version)
         };
-        match found_locks::list(self.reads(), time, range, request.limit, look).await {
+        match found_locks::list(self.reads(), timeout, range, request.limit, scan_page).await {
             Ok(locks) => ScanLockResponse { locks, ..ScanLockResponse::default() },
             Err(error) => ScanLockResponse::failed(&error),
         }
     }
 
     /// Executes a write command and calls `fill` to copy its result into the response.
-    pub(crate) async fn run<C: Command, A: KeyAnswer>(
+    pub(crate) async fn run<C: Command, A: KeyErrorResponse>(
         &self,
         context: &RequestContext,
         command: C,
-        fill: impl FnOnce(C::Answer, &mut A),
+        fill: impl FnOnce(C::Response, &mut A),
     ) -> A {
         if self.limits().is_some()
             && let Some(ts) = command.raises_max_ts()
             && let Err(error) = self.check_issued(ts).await
         {
-            return A::refused_by(error);
+            return A::from_key_error(error);
         }
-        answered(self.known(pin!(self.storage().txn_write(context, command))).await, fill)
+        into_response(
+            self.await_split_reports(pin!(self.storage().txn_write(context, command))).await,
+            fill,
+        )
     }
 }
 
 /// Converts the result of a command to a response.
-fn answered<T, A: KeyAnswer>(
-    answer: Result<Result<T, KeyError>, storage::Error>,
+fn into_response<T, A: KeyErrorResponse>(
+    result: Result<Result<T, KeyError>, storage::Error>,
     fill: impl FnOnce(T, &mut A),
 ) -> A {
-    match answer {
-        Ok(Ok(answer)) => {
+    match result {
+        Ok(Ok(result)) => {
             let mut response = A::default();
-            fill(answer, &mut response);
+            fill(result, &mut response);
             response
         }
-        Ok(Err(error)) => A::refused_by(error),
+        Ok(Err(error)) => A::from_key_error(error),
         Err(error) => A::failed(&error),
     }
 }
 
 /// Clears `committed_locks` for a read that must return commit timestamps. Such a read cannot take
 /// values from locks, because a lock does not record the commit timestamp.
-fn mind_committed_locks(context: &mut Option<Context>) {
+fn clear_committed_locks(context: &mut Option<Context>) {
     if let Some(context) = context {
         context.committed_locks.clear();
     }
@@ -650,7 +674,9 @@ fn prewrite(request: PrewriteRequest, is_retry: bool) -> Result<Prewrite, String
     // client-rust splits a request by region but leaves the full action list in each sub-request.
     // Like TiKV, use the leading actions and ignore the rest.
     if !actions.is_empty() && actions.len() < request.mutations.len() {
-        return Err("pessimistic_actions must be empty or have an entry for each mutation".to_owned());
+        return Err(
+            "pessimistic_actions must be empty or have an entry for each mutation".to_owned()
+        );
     }
     let assertion_level = convert_txn::assertion_level(request.assertion_level());
     let mut mutations = Vec::with_capacity(request.mutations.len());
@@ -681,7 +707,7 @@ fn prewrite(request: PrewriteRequest, is_retry: bool) -> Result<Prewrite, String
 }
 
 /// Converts the result of locking a key in ForceLock mode to protobuf.
-fn forced(locked: LockedKey) -> PessimisticLockKeyResult {
+fn force_lock_result(locked: LockedKey) -> PessimisticLockKeyResult {
     let kind = match locked.locked_with_conflict_ts {
         TimeStamp::ZERO => PessimisticLockKeyResultType::LockResultNormal,
         _ => PessimisticLockKeyResultType::LockResultLockedWithConflict,
@@ -712,7 +738,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_piece_of_a_prewrite_may_have_the_actions_of_the_whole_and_not_fewer() {
+    fn prewrite_accepts_extra_but_not_missing_pessimistic_actions() {
         let request = |actions: usize| PrewriteRequest {
             mutations: vec![proto::kvrpcpb::Mutation::default(); 2],
             pessimistic_actions: vec![1; actions],

@@ -13,10 +13,10 @@ use txn::{LastChange, Lock, Write, WriteKind, mvcc};
 use types::{Bytes, KeyRange, TimeStamp};
 
 use super::{convert_txn::lock_kind, found_locks};
-use crate::kv::{KvService, errors::Answer};
+use crate::kv::{KvService, errors::ErrorResponse};
 
 /// The number of locks and write records scanned before yielding to other requests.
-const LOOKED_AT_ONCE: usize = 4096;
+const SCAN_BATCH_RECORDS: usize = 4096;
 
 impl KvService {
     /// Returns the lock, write records and values stored for a key.
@@ -27,14 +27,14 @@ impl KvService {
         let context = context(request.context.as_ref());
         let key = request.key;
         let stored = types::key::encode(&key);
-        let looked = self.storage().txn_look(&context, |snapshot, region| {
+        let result = self.storage().txn_inspect(&context, |snapshot, region| {
             let is_inside = region.range.contains(&stored);
             is_inside.then(|| mvcc::records_of(snapshot, &key)).transpose()
         });
-        match self.known(pin!(looked)).await {
+        match self.await_split_reports(pin!(result)).await {
             // The key is outside this region. Return the region error so that the client can
             // reroute the request.
-            Ok(None) => match self.storage().check_txn_range(&context, &one(&key)) {
+            Ok(None) => match self.storage().check_txn_range(&context, &single_key_range(&key)) {
                 Err(error) => MvccGetByKeyResponse::failed(&error),
                 Ok(()) => MvccGetByKeyResponse::default(),
             },
@@ -55,15 +55,15 @@ impl KvService {
         let start_ts = TimeStamp(request.start_ts);
         let mut range = KeyRange::all();
         loop {
-            let looked = self.storage().txn_look(&context, |snapshot, region| {
+            let result = self.storage().txn_inspect(&context, |snapshot, region| {
                 let range = range.intersect(&storage::user_range(region));
-                let (key, next) = mvcc::find_txn(snapshot, &range, start_ts, LOOKED_AT_ONCE)?;
+                let (key, next) = mvcc::find_txn(snapshot, &range, start_ts, SCAN_BATCH_RECORDS)?;
                 let records =
                     key.as_ref().map(|key| mvcc::records_of(snapshot, key)).transpose()?;
                 Ok((key.zip(records), next))
             });
-            let looked = self.known(pin!(looked)).await;
-            match looked {
+            let result = self.await_split_reports(pin!(result)).await;
+            match result {
                 Ok((Some((key, records)), _)) => {
                     let info = Some(info(records));
                     return MvccGetByStartTsResponse { key, info, ..Default::default() };
@@ -84,14 +84,14 @@ impl KvService {
         let context = context(request.context.as_ref());
         let max_ts = TimeStamp(request.max_ts);
         let range = KeyRange { start: request.start_key, end: Bytes::new() };
-        let time = self.time_of(request.context.as_ref());
-        let look = |rest: KeyRange, left: usize| {
+        let timeout = self.timeout_for(request.context.as_ref());
+        let scan_page = |rest: KeyRange, left: usize| {
             let is_old = |lock: &Lock| lock.start_ts <= max_ts;
-            std::future::ready(self.storage().look_locally(&context, |snapshot| {
-                txn::find_locks(snapshot, &rest, is_old, left.min(LOOKED_AT_ONCE))
+            std::future::ready(self.storage().txn_inspect_local(&context, |snapshot| {
+                txn::find_locks(snapshot, &rest, is_old, left.min(SCAN_BATCH_RECORDS))
             }))
         };
-        match found_locks::list(self.reads(), time, range, request.limit, look).await {
+        match found_locks::list(self.reads(), timeout, range, request.limit, scan_page).await {
             Ok(locks) => PhysicalScanLockResponse { locks, ..Default::default() },
             Err(error) => PhysicalScanLockResponse::failed(&error),
         }
@@ -99,7 +99,7 @@ impl KvService {
 }
 
 /// Returns the range that contains only `key`.
-fn one(key: &Bytes) -> KeyRange {
+fn single_key_range(key: &Bytes) -> KeyRange {
     KeyRange { start: key.clone(), end: [&key[..], b"\0"].concat().into() }
 }
 

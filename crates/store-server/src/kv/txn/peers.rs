@@ -28,7 +28,7 @@ use types::{ApiMode, Bytes, KeyRange, RegionError, StoreId, TimeStamp, key, limi
 use crate::{
     kv::{
         KvService,
-        errors::{Answer, KeyAnswer},
+        errors::{ErrorResponse, KeyErrorResponse},
     },
     scheduler_client::SchedulerError,
 };
@@ -65,7 +65,7 @@ impl Failure {
         Failure::Key(Box::new(kvrpcpb::KeyError { abort, ..Default::default() }))
     }
 
-    pub(crate) fn into_response<A: KeyAnswer>(self) -> A {
+    pub(crate) fn into_response<A: KeyErrorResponse>(self) -> A {
         match self {
             Failure::Storage(error) => A::failed(&error),
             Failure::Key(error) => {
@@ -103,9 +103,9 @@ type Remote<'a, T> = BoxFuture<'a, Result<tonic::Response<T>, tonic::Status>>;
 
 /// A request that must be executed by a region's leader, which may be local or remote.
 pub(crate) trait LeaderRequest: Sized + Send {
-    type Response: Answer + Send;
+    type Response: ErrorResponse + Send;
 
-    fn run_here(self, kv: &KvService) -> BoxFuture<'_, Self::Response>;
+    fn run_local(self, kv: &KvService) -> BoxFuture<'_, Self::Response>;
 
     fn send(self, store: &mut TikvClient<Channel>) -> Remote<'_, Self::Response>;
 }
@@ -113,7 +113,7 @@ pub(crate) trait LeaderRequest: Sized + Send {
 impl LeaderRequest for CheckTxnStatusRequest {
     type Response = CheckTxnStatusResponse;
 
-    fn run_here(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
+    fn run_local(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
         Box::pin(kv.check_txn_status_as_sent(self, TtlRule::Tikv))
     }
 
@@ -125,7 +125,7 @@ impl LeaderRequest for CheckTxnStatusRequest {
 impl LeaderRequest for CheckSecondaryLocksRequest {
     type Response = CheckSecondaryLocksResponse;
 
-    fn run_here(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
+    fn run_local(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
         Box::pin(kv.check_secondary_locks_as_sent(self))
     }
 
@@ -138,7 +138,7 @@ impl LeaderRequest for CheckSecondaryLocksRequest {
 impl LeaderRequest for ResolveLockRequest {
     type Response = ResolveLockResponse;
 
-    fn run_here(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
+    fn run_local(self, kv: &KvService) -> BoxFuture<'_, Self::Response> {
         let context = convert::context(self.context.as_ref());
         let txns = [(TimeStamp(self.start_version), TimeStamp(self.commit_version))].into();
         let command = ResolveLocks { keys: self.keys, txns };
@@ -154,7 +154,7 @@ impl KvService {
     /// Sends a request to the leader of the region that contains `keys[0]`. `keys` must be sorted
     /// and non-empty. `build` receives the leading keys that are in this region. Returns the
     /// response and the number of keys that it covers.
-    pub(crate) async fn ask_leader<Q: LeaderRequest>(
+    pub(crate) async fn call_leader<Q: LeaderRequest>(
         &self,
         keys: &[Bytes],
         build: impl Fn(Context, &[Bytes]) -> Q,
@@ -168,7 +168,7 @@ impl KvService {
             let count = keys.iter().take_while(|key| range.contains(&key::encode(key))).count();
             let request = build(context, &keys[..count.max(1)]);
             let response = if store == self.storage().ident().store_id {
-                Ok(request.run_here(self).await)
+                Ok(request.run_local(self).await)
             } else {
                 self.call_store(store, |client| request.send(client)).await
             };
@@ -185,7 +185,8 @@ impl KvService {
         Err(Failure::busy(cause))
     }
 
-    /// Searches all stores for a lock of the transaction `start_ts` that matches `is_wanted`.
+    /// Searches all stores for a lock of the transaction `start_ts` that matches
+    /// `snapshot_requested`.
     ///
     /// Unreachable stores are skipped, because their regions have replicas on other stores. A
     /// lagging replica may report a lock that has already been resolved.
@@ -194,7 +195,7 @@ impl KvService {
         start_ts: TimeStamp,
         is_wanted: impl Fn(&LockInfo) -> bool + Sync,
     ) -> Result<Option<LockInfo>, Failure> {
-        let stores = self.placement().stores().await.map_err(Failure::busy)?;
+        let stores = self.scheduler().stores().await.map_err(Failure::busy)?;
         let mut searches = FuturesUnordered::new();
         for (store, _) in stores {
             searches.push(self.find_lock_on(store, start_ts, &is_wanted));
@@ -248,7 +249,7 @@ impl KvService {
     /// and the leader's store ID.
     async fn locate(&self, user_key: &[u8]) -> Result<(Context, KeyRange, StoreId), String> {
         let stored = key::encode(user_key);
-        let local = self.storage().raft().views().at(&stored).filter(|view| view.leads());
+        let local = self.storage().raft().views().at(&stored).filter(|view| view.is_leader());
         let (region, leader) = match local {
             Some(view) => {
                 let (id, store_id) = (view.peer_id.0, self.storage().ident().store_id.0);
@@ -257,7 +258,7 @@ impl KvService {
             }
             None => {
                 let found =
-                    self.placement().region_of(stored).await.map_err(|error| error.message)?;
+                    self.scheduler().region_of(stored).await.map_err(|error| error.message)?;
                 let leader = found.leader.filter(|leader| leader.store_id != 0);
                 found.region.zip(leader).ok_or("the key's region has no leader")?
             }
@@ -308,8 +309,9 @@ impl KvService {
         if let Some(channel) = self.channels().lock().get(&store) {
             return Ok(channel.clone());
         }
-        let address = self.placement().store_address(store).await?;
-        let way = client::dial::Way::to(&address, RPC_TIMEOUT, self.placement().security())?;
-        Ok(self.channels().lock().entry(store).or_insert_with(|| way.connect_lazy()).clone())
+        let address = self.scheduler().store_address(store).await?;
+        let endpoint =
+            client::dial::Dialer::to(&address, RPC_TIMEOUT, self.scheduler().security())?;
+        Ok(self.channels().lock().entry(store).or_insert_with(|| endpoint.connect_lazy()).clone())
     }
 }

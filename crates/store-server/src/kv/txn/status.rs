@@ -63,7 +63,7 @@ fn is_expired(lock: &LockInfo, now: TimeStamp) -> bool {
 
 /// Builds a CheckTxnStatus request that writes no rollback record for a missing lock and does not
 /// modify secondary locks.
-fn cautious(key: &Bytes, start_ts: TimeStamp, now: TimeStamp) -> CheckTxnStatusRequest {
+fn status_request(key: &Bytes, start_ts: TimeStamp, now: TimeStamp) -> CheckTxnStatusRequest {
     CheckTxnStatusRequest {
         primary_key: key.clone(),
         lock_ts: start_ts.0,
@@ -81,7 +81,7 @@ impl KvService {
         key: &Bytes,
         start_ts: TimeStamp,
     ) -> Result<Status, Failure> {
-        self.ask_status(cautious(key, start_ts, TimeStamp::ZERO)).await
+        self.send_status_request(status_request(key, start_ts, TimeStamp::ZERO)).await
     }
 
     /// Returns the transaction's status at `primary`, first resolving the transaction if its
@@ -94,9 +94,9 @@ impl KvService {
         reader_ts: TimeStamp,
         now: TimeStamp,
     ) -> Result<Status, Failure> {
-        let request = cautious(primary, start_ts, now);
+        let request = status_request(primary, start_ts, now);
         match self
-            .ask_status(CheckTxnStatusRequest { caller_start_ts: reader_ts.0, ..request })
+            .send_status_request(CheckTxnStatusRequest { caller_start_ts: reader_ts.0, ..request })
             .await?
         {
             Status::Live { lock, .. } if lock.use_async_commit && is_expired(&lock, now) => {
@@ -120,10 +120,10 @@ impl KvService {
         if !status.is_unwritten() || is_pessimistic(lock) || !is_expired(lock, now) {
             return Ok(status);
         }
-        self.ask_status(CheckTxnStatusRequest {
+        self.send_status_request(CheckTxnStatusRequest {
             rollback_if_not_exist: true,
             resolving_pessimistic_lock: false,
-            ..cautious(primary, start_ts, now)
+            ..status_request(primary, start_ts, now)
         })
         .await
     }
@@ -136,14 +136,14 @@ impl KvService {
         now: TimeStamp,
     ) -> Result<Status, Failure> {
         let start_version = primary.lock_version;
-        let status = cautious(&primary.key, TimeStamp(start_version), now);
+        let status = status_request(&primary.key, TimeStamp(start_version), now);
         let mut secondaries = primary.secondaries.clone();
         secondaries.sort_unstable();
         secondaries.dedup();
         let (mut rest, mut commit_version) = (&secondaries[..], primary.min_commit_ts);
         while !rest.is_empty() {
             let (found, count) = self
-                .ask_leader(rest, |context, keys| CheckSecondaryLocksRequest {
+                .call_leader(rest, |context, keys| CheckSecondaryLocksRequest {
                     context: Some(context),
                     keys: keys.to_vec(),
                     start_version,
@@ -161,7 +161,10 @@ impl KvService {
                 // The transaction fell back to two-phase commit, so the primary alone determines
                 // its outcome.
                 return self
-                    .ask_status(CheckTxnStatusRequest { force_sync_commit: true, ..status })
+                    .send_status_request(CheckTxnStatusRequest {
+                        force_sync_commit: true,
+                        ..status
+                    })
                     .await;
             }
             commit_version =
@@ -169,7 +172,7 @@ impl KvService {
             rest = &rest[count..];
         }
         let (resolved, _) = self
-            .ask_leader(std::slice::from_ref(&primary.key), |context, keys| ResolveLockRequest {
+            .call_leader(std::slice::from_ref(&primary.key), |context, keys| ResolveLockRequest {
                 context: Some(context),
                 keys: keys.to_vec(),
                 start_version,
@@ -179,17 +182,17 @@ impl KvService {
             .await?;
         match resolved.error {
             Some(error) => Err(Failure::Key(error)),
-            None => self.ask_status(status).await,
+            None => self.send_status_request(status).await,
         }
     }
 
-    async fn ask_status(&self, request: CheckTxnStatusRequest) -> Result<Status, Failure> {
+    async fn send_status_request(&self, request: CheckTxnStatusRequest) -> Result<Status, Failure> {
         let build = |context, _: &[Bytes]| CheckTxnStatusRequest {
             context: Some(context),
             ..request.clone()
         };
         let (response, _) =
-            self.ask_leader(std::slice::from_ref(&request.primary_key), build).await?;
+            self.call_leader(std::slice::from_ref(&request.primary_key), build).await?;
         let action = response.action();
         if let Some(mut error) = response.error {
             return match error.primary_mismatch.take().and_then(|mismatch| mismatch.lock_info) {

@@ -22,7 +22,7 @@ use raftstore::{
     state::ApplyState,
 };
 use rpc::{
-    admission::large_requests::Aside,
+    admission::large_requests::LargeRequestPool,
     net::{
         acceptor::{Acceptor, Access},
         listen::{self, Phase, Protocol},
@@ -50,38 +50,39 @@ pub(super) const CLUSTER: ClusterId = ClusterId(7);
 /// The snapshot directory on each store's simulated file system.
 const DIR: &str = "/store/snapshots";
 /// The timeout after which a test is considered hung.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A fake address resolver that replaces the scheduler.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Directory {
+pub(super) struct AddressBook {
     addresses: Arc<Mutex<BTreeMap<StoreId, String>>>,
-    asked: Arc<AtomicUsize>,
+    lookups: Arc<AtomicUsize>,
 }
 
-impl Directory {
+impl AddressBook {
     pub(super) fn set(&self, store: StoreId, address: impl Into<String>) {
         self.addresses.lock().unwrap().insert(store, address.into());
     }
 
     /// Returns the number of address lookups so far.
-    pub(super) fn asked(&self) -> usize {
-        self.asked.load(Ordering::Relaxed)
+    pub(super) fn lookups(&self) -> usize {
+        self.lookups.load(Ordering::Relaxed)
     }
 }
 
-impl Addresses for Directory {
+impl Addresses for AddressBook {
     fn address(&self, store: StoreId) -> BoxFuture<'static, Result<String, SchedulerError>> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.lookups.fetch_add(1, Ordering::Relaxed);
         let found = self.addresses.lock().unwrap().get(&store).cloned();
-        let unknown = || SchedulerError::new(Code::SchedulerUnreachable, "no address registered for store");
+        let unknown =
+            || SchedulerError::new(Code::SchedulerUnreachable, "no address registered for store");
         Box::pin(std::future::ready(found.ok_or_else(unknown)))
     }
 }
 
 /// The events that the transport delivered to a store's inbox.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Told {
+pub(super) struct InboxEvents {
     pub(super) messages: Vec<StoreMessage>,
     pub(super) unreachable: Vec<(RegionId, PeerId)>,
     pub(super) snapshots: Vec<(RegionId, PeerId, bool)>,
@@ -89,27 +90,27 @@ pub(super) struct Told {
 
 /// An inbox that records all events. It accepts messages until `capacity` is used up.
 #[derive(Debug)]
-pub(super) struct Memory {
-    told: watch::Sender<Told>,
-    pub(super) room: Mutex<usize>,
+pub(super) struct RecordingInbox {
+    events: watch::Sender<InboxEvents>,
+    pub(super) capacity: Mutex<usize>,
 }
 
-impl Inbox for Memory {
+impl Inbox for RecordingInbox {
     fn deliver(&self, mut messages: Vec<StoreMessage>) -> usize {
-        let mut room = self.room.lock().unwrap();
-        messages.truncate(*room);
-        *room -= messages.len();
-        let taken = messages.len();
-        self.told.send_modify(|told| told.messages.extend(messages));
-        taken
+        let mut capacity = self.capacity.lock().unwrap();
+        messages.truncate(*capacity);
+        *capacity -= messages.len();
+        let accepted = messages.len();
+        self.events.send_modify(|events| events.messages.extend(messages));
+        accepted
     }
 
     fn snapshot_sent(&self, region_id: RegionId, to: PeerId, arrived: bool) {
-        self.told.send_modify(|told| told.snapshots.push((region_id, to, arrived)));
+        self.events.send_modify(|events| events.snapshots.push((region_id, to, arrived)));
     }
 
     fn unreachable(&self, region_id: RegionId, peer: PeerId) {
-        self.told.send_modify(|told| told.unreachable.push((region_id, peer)));
+        self.events.send_modify(|events| events.unreachable.push((region_id, peer)));
     }
 }
 
@@ -117,59 +118,64 @@ impl Inbox for Memory {
 pub(super) struct Node {
     pub(super) store: StoreId,
     pub(super) transport: Arc<StoreTransport>,
-    pub(super) inbox: Arc<Memory>,
+    pub(super) inbox: Arc<RecordingInbox>,
     pub(super) fs: SimFs,
     pub(super) snapshots: Snapshots,
     pub(super) phase: watch::Sender<Phase>,
     pub(super) address: String,
-    served: JoinHandle<()>,
+    server: JoinHandle<()>,
 }
 
 impl Node {
     /// Starts a store in [`CLUSTER`] and registers its address in `addresses`.
-    pub(super) async fn start(store: StoreId, directory: &Directory) -> Node {
-        Node::start_in(CLUSTER, store, directory, Options::default()).await
+    pub(super) async fn start(store: StoreId, addresses: &AddressBook) -> Node {
+        Node::start_in(CLUSTER, store, addresses, Options::default()).await
     }
 
     pub(super) async fn start_in(
         cluster: ClusterId,
         store: StoreId,
-        directory: &Directory,
+        addresses: &AddressBook,
         options: Options,
     ) -> Node {
         let listener = listen::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        directory.set(store, address.clone());
+        addresses.set(store, address.clone());
         let level = ClusterLevel::default();
         let (transport, service) =
-            StoreTransport::new(cluster, store, level, 0, Arc::new(directory.clone()), options);
+            StoreTransport::new(cluster, store, level, 0, Arc::new(addresses.clone()), options);
         let phase = watch::Sender::new(Phase::Running);
-        let entrance = Acceptor::new(Access::default(), phase.subscribe(), Aside::default());
-        let served = tokio::spawn(listen::serve(listener, Protocol::Http2, service, entrance));
+        let acceptor =
+            Acceptor::new(Access::default(), phase.subscribe(), LargeRequestPool::default());
+        let server = tokio::spawn(listen::serve(listener, Protocol::Http2, service, acceptor));
         let fs = SimFs::new();
         fs.create_dir_all(Path::new("/store")).unwrap();
         let snapshots = Snapshots::open(Arc::new(fs.clone()), Path::new(DIR)).unwrap();
-        let room = Mutex::new(usize::MAX);
-        let inbox = Arc::new(Memory { told: watch::Sender::default(), room });
+        let capacity = Mutex::new(usize::MAX);
+        let inbox = Arc::new(RecordingInbox { events: watch::Sender::default(), capacity });
         transport.start(inbox.clone(), snapshots.clone());
-        Node { store, transport, inbox, fs, snapshots, phase, address, served }
+        Node { store, transport, inbox, fs, snapshots, phase, address, server }
     }
 
     /// Waits until the recorded events satisfy `condition`, and returns them.
     #[track_caller]
-    pub(super) fn told(&self, so: impl FnMut(&Told) -> bool) -> impl Future<Output = Told> {
-        let mut told = self.inbox.told.subscribe();
+    pub(super) fn wait_for_events(
+        &self,
+        condition: impl FnMut(&InboxEvents) -> bool,
+    ) -> impl Future<Output = InboxEvents> {
+        let mut events = self.inbox.events.subscribe();
         let at = std::panic::Location::caller();
         async move {
-            let waited = timeout(PATIENCE, told.wait_for(so)).await;
-            let is_so = waited.unwrap_or_else(|_| panic!("{at}: timed out waiting for inbox events"));
-            is_so.expect("the inbox should still exist").clone()
+            let waited = timeout(TIMEOUT, events.wait_for(condition)).await;
+            let matched =
+                waited.unwrap_or_else(|_| panic!("{at}: timed out waiting for inbox events"));
+            matched.expect("the inbox should still exist").clone()
         }
     }
 
     /// Returns the events recorded so far.
-    pub(super) fn told_now(&self) -> Told {
-        self.inbox.told.borrow().clone()
+    pub(super) fn events(&self) -> InboxEvents {
+        self.inbox.events.borrow().clone()
     }
 
     pub(super) fn count(&self, counter: Counter) -> u64 {
@@ -183,12 +189,12 @@ impl Node {
         message: impl Fn() -> StoreMessage,
         done: impl Future<Output = T>,
     ) -> T {
-        let mut again = interval(Duration::from_millis(20));
+        let mut ticker = interval(Duration::from_millis(20));
         let mut done = std::pin::pin!(done);
         loop {
             tokio::select! {
                 result = &mut done => return result,
-                _ = again.tick() => self.transport.send(vec![message()]),
+                _ = ticker.tick() => self.transport.send(vec![message()]),
             }
         }
     }
@@ -210,25 +216,25 @@ impl Node {
     }
 
     /// Writes a snapshot file for `region` with the given content, addressed to the store `to`.
-    pub(super) fn make(&self, region: u64, to: StoreId, bytes: &[u8]) -> Made {
-        let made = describe(region, to, bytes.len() as u64);
-        let Descriptor { region, applied, .. } = &made.descriptor;
-        let file = self.snapshots.made(region.id, *applied);
+    pub(super) fn make_snapshot(&self, region: u64, to: StoreId, bytes: &[u8]) -> TestSnapshot {
+        let snap = describe(region, to, bytes.len() as u64);
+        let Descriptor { region, applied, .. } = &snap.descriptor;
+        let file = self.snapshots.generated_path(region.id, *applied);
         self.fs.replace(&file, bytes).unwrap();
-        made
+        snap
     }
 
-    pub(super) fn send_snapshot(&self, made: &Made) {
-        let Descriptor { region, applied, .. } = &made.descriptor;
-        let file = self.snapshots.made(region.id, *applied);
-        let message = Box::new(made.message.clone());
-        self.transport.send_snapshot(message, made.descriptor.clone(), file);
+    pub(super) fn send_snapshot(&self, snap: &TestSnapshot) {
+        let Descriptor { region, applied, .. } = &snap.descriptor;
+        let file = self.snapshots.generated_path(region.id, *applied);
+        let message = Box::new(snap.message.clone());
+        self.transport.send_snapshot(message, snap.descriptor.clone(), file);
     }
 
     /// Returns the content of a received snapshot file, if it exists.
-    pub(super) fn received(&self, made: &Made) -> Option<Vec<u8>> {
-        let Descriptor { region, applied, .. } = &made.descriptor;
-        self.fs.read(&self.snapshots.received(region.id, *applied)).unwrap()
+    pub(super) fn received(&self, snap: &TestSnapshot) -> Option<Vec<u8>> {
+        let Descriptor { region, applied, .. } = &snap.descriptor;
+        self.fs.read(&self.snapshots.received_path(region.id, *applied)).unwrap()
     }
 
     /// Lists the files in the snapshot directory.
@@ -238,16 +244,19 @@ impl Node {
 
     /// Polls until `condition` holds. Used for state changes that produce no inbox event.
     #[track_caller]
-    pub(super) fn until(&self, mut so: impl FnMut(&Node) -> bool) -> impl Future<Output = ()> {
+    pub(super) fn until(
+        &self,
+        mut condition: impl FnMut(&Node) -> bool,
+    ) -> impl Future<Output = ()> {
         let at = std::panic::Location::caller();
         async move {
-            let mut again = interval(Duration::from_millis(1));
+            let mut ticker = interval(Duration::from_millis(1));
             let wait = async {
-                while !so(self) {
-                    again.tick().await;
+                while !condition(self) {
+                    ticker.tick().await;
                 }
             };
-            if timeout(PATIENCE, wait).await.is_err() {
+            if timeout(TIMEOUT, wait).await.is_err() {
                 panic!("{at}: timed out waiting for condition");
             }
         }
@@ -256,34 +265,37 @@ impl Node {
     /// Shuts the store down gracefully.
     pub(super) async fn drain(self) {
         self.phase.send_replace(Phase::Draining);
-        timeout(PATIENCE, self.served).await.expect("open streams should not block shutdown").unwrap();
+        timeout(TIMEOUT, self.server)
+            .await
+            .expect("open streams should not block shutdown")
+            .unwrap();
     }
 
     /// Stops the store abruptly, as if its process was killed.
     pub(super) async fn kill(self) {
         self.transport.stop();
-        self.served.abort();
-        let _ = self.served.await;
+        self.server.abort();
+        let _ = self.server.await;
     }
 }
 
 /// A snapshot's Raft message and its descriptor.
 #[derive(Clone)]
-pub(super) struct Made {
+pub(super) struct TestSnapshot {
     pub(super) message: StoreMessage,
     pub(super) descriptor: Descriptor,
 }
 
 /// Builds the message and descriptor for a snapshot of `region` that has `bytes` bytes and is
 /// addressed to the peer on `to`.
-pub(super) fn describe(region: u64, to: StoreId, bytes: u64) -> Made {
+pub(super) fn describe(region: u64, to: StoreId, bytes: u64) -> TestSnapshot {
     let applied = ApplyState { index: 9, term: 1 };
     let peers = vec![peer(region, OWN), peer(region, to)];
     let range = KeyRange::new("a", "b");
     let state = Region { id: RegionId(region), range, epoch: RegionEpoch::FIRST, peers };
     let descriptor = Descriptor { region: state, applied, bytes };
     let message = raft(region, to, MessageBody::Snapshot(Box::new(descriptor.to_raft())));
-    Made { message, descriptor }
+    TestSnapshot { message, descriptor }
 }
 
 /// Extracts the tags from [`numbered`](super::messages::numbered) messages.

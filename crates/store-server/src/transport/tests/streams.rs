@@ -8,17 +8,17 @@ use types::{ClusterId, StoreId, limits};
 
 use super::{
     messages::{OWN, append, commit, heartbeat, numbered},
-    node::{CLUSTER, Directory, Node, describe, numbers},
+    node::{AddressBook, CLUSTER, Node, describe, numbers},
 };
 use crate::transport::{Counter, Options, wire};
 
 const OTHER: StoreId = StoreId(2);
 
-async fn pair() -> (Node, Node, Directory) {
-    let directory = Directory::default();
-    let own = Node::start(OWN, &directory).await;
-    let other = Node::start(OTHER, &directory).await;
-    (own, other, directory)
+async fn pair() -> (Node, Node, AddressBook) {
+    let addresses = AddressBook::default();
+    let sender = Node::start(OWN, &addresses).await;
+    let receiver = Node::start(OTHER, &addresses).await;
+    (sender, receiver, addresses)
 }
 
 fn batch(hello: Option<StreamHello>, messages: &[StoreMessage]) -> MessageBatch {
@@ -29,227 +29,255 @@ fn batch(hello: Option<StreamHello>, messages: &[StoreMessage]) -> MessageBatch 
 }
 
 /// Sends `batches` to `node` as one stream and returns the result.
-async fn say(node: &Node, batches: Vec<MessageBatch>) -> Result<(), Status> {
-    let answer = node.client().await.messages(tokio_stream::iter(batches)).await;
-    answer.map(|_| ())
+async fn send_batches(node: &Node, batches: Vec<MessageBatch>) -> Result<(), Status> {
+    let response = node.client().await.messages(tokio_stream::iter(batches)).await;
+    response.map(|_| ())
 }
 
 #[tokio::test]
-async fn messages_arrive_in_the_order_in_which_they_were_sent() {
-    let (own, other, _directory) = pair().await;
+async fn messages_arrive_in_order() {
+    let (sender, receiver, _addresses) = pair().await;
     for start in (0..10_000).step_by(100) {
         let sent = (start..start + 100).map(|number| numbered(number % 7, OTHER, number));
-        own.transport.send(sent.collect());
+        sender.transport.send(sent.collect());
     }
-    let told = other.told(|told| told.messages.len() == 10_000).await;
-    assert_eq!(numbers(&told.messages), (0..10_000).collect::<Vec<_>>());
-    assert_eq!(own.count(Counter::Sent), 10_000);
-    assert_eq!(other.count(Counter::Received), 10_000);
-    assert_eq!(own.count(Counter::SentBatches), other.count(Counter::ReceivedBatches));
-    assert_eq!(own.count(Counter::SentBytes), other.count(Counter::ReceivedBytes));
+    let events = receiver.wait_for_events(|events| events.messages.len() == 10_000).await;
+    assert_eq!(numbers(&events.messages), (0..10_000).collect::<Vec<_>>());
+    assert_eq!(sender.count(Counter::Sent), 10_000);
+    assert_eq!(receiver.count(Counter::Received), 10_000);
+    assert_eq!(sender.count(Counter::SentBatches), receiver.count(Counter::ReceivedBatches));
+    assert_eq!(sender.count(Counter::SentBytes), receiver.count(Counter::ReceivedBytes));
 }
 
 #[tokio::test]
-async fn what_is_sent_at_once_goes_to_each_store_in_order() {
-    let (own, other, directory) = pair().await;
-    let third = Node::start(StoreId(3), &directory).await;
+async fn mixed_batch_is_routed_per_store_in_order() {
+    let (sender, receiver, addresses) = pair().await;
+    let third = Node::start(StoreId(3), &addresses).await;
     let to = |number: u64| if number.is_multiple_of(3) { StoreId(3) } else { OTHER };
-    own.transport.send((0..3000).map(|number| numbered(1, to(number), number)).collect());
-    let told = third.told(|told| told.messages.len() == 1000).await;
-    assert_eq!(numbers(&told.messages), (0..3000).step_by(3).collect::<Vec<_>>());
-    let told = other.told(|told| told.messages.len() == 2000).await;
-    let those: Vec<u64> = (0..3000).filter(|number| to(*number) == OTHER).collect();
-    assert_eq!(numbers(&told.messages), those);
+    sender.transport.send((0..3000).map(|number| numbered(1, to(number), number)).collect());
+    let events = third.wait_for_events(|events| events.messages.len() == 1000).await;
+    assert_eq!(numbers(&events.messages), (0..3000).step_by(3).collect::<Vec<_>>());
+    let events = receiver.wait_for_events(|events| events.messages.len() == 2000).await;
+    let expected: Vec<u64> = (0..3000).filter(|number| to(*number) == OTHER).collect();
+    assert_eq!(numbers(&events.messages), expected);
 }
 
 #[tokio::test]
-async fn the_largest_entry_arrives_as_it_was() {
-    let (own, other, _directory) = pair().await;
+async fn largest_entry_arrives_intact() {
+    let (sender, receiver, _addresses) = pair().await;
     let data = Bytes::from(vec![5; limits::ENTRY_BYTES_MAX]);
     let sent = vec![append(1, OTHER, data.clone()), append(1, OTHER, data), commit(1, OTHER)];
-    own.transport.send(sent.clone());
-    let told = other.told(|told| told.messages.len() == 3).await;
-    assert!(told.messages == sent);
+    sender.transport.send(sent.clone());
+    let events = receiver.wait_for_events(|events| events.messages.len() == 3).await;
+    assert!(events.messages == sent);
 }
 
 #[tokio::test]
-async fn a_store_that_restarts_elsewhere_is_found_and_its_peers_were_told_of() {
-    let (own, other, directory) = pair().await;
-    own.transport.send(vec![heartbeat(1, OTHER)]);
-    other.told(|told| !told.messages.is_empty()).await;
-    other.kill().await;
-    let told =
-        own.send_until(|| heartbeat(1, OTHER), own.told(|told| !told.unreachable.is_empty())).await;
-    assert_eq!(told.unreachable[0], (heartbeat(1, OTHER).region_id, heartbeat(1, OTHER).to.id));
-    let other = Node::start(OTHER, &directory).await;
-    own.send_until(|| heartbeat(1, OTHER), other.told(|told| !told.messages.is_empty())).await;
+async fn reports_unreachable_then_reconnects_to_new_address() {
+    let (sender, receiver, addresses) = pair().await;
+    sender.transport.send(vec![heartbeat(1, OTHER)]);
+    receiver.wait_for_events(|events| !events.messages.is_empty()).await;
+    receiver.kill().await;
+    let events = sender
+        .send_until(
+            || heartbeat(1, OTHER),
+            sender.wait_for_events(|events| !events.unreachable.is_empty()),
+        )
+        .await;
+    assert_eq!(events.unreachable[0], (heartbeat(1, OTHER).region_id, heartbeat(1, OTHER).to.id));
+    let receiver = Node::start(OTHER, &addresses).await;
+    sender
+        .send_until(
+            || heartbeat(1, OTHER),
+            receiver.wait_for_events(|events| !events.messages.is_empty()),
+        )
+        .await;
 }
 
 /// With backoff alone, a store would reconnect about 30 times per minute and this test would time
 /// out.
 #[tokio::test]
-async fn a_store_that_is_heard_of_is_dialled_at_once() {
-    let directory = Directory::default();
-    let own = Node::start(OWN, &directory).await;
-    let enough = own.until(|own| {
-        own.transport.send(vec![heartbeat(1, OTHER)]);
-        own.transport.shared.hear(OTHER);
-        200 <= directory.asked()
+async fn alive_notification_skips_reconnect_backoff() {
+    let addresses = AddressBook::default();
+    let sender = Node::start(OWN, &addresses).await;
+    let enough = sender.until(|sender| {
+        sender.transport.send(vec![heartbeat(1, OTHER)]);
+        sender.transport.shared.notify_alive(OTHER);
+        200 <= addresses.lookups()
     });
     enough.await;
 }
 
 #[tokio::test]
-async fn the_address_is_asked_for_only_if_dialling_fails() {
-    let (own, other, directory) = pair().await;
-    own.transport.send(vec![heartbeat(1, OTHER)]);
-    other.told(|told| !told.messages.is_empty()).await;
+async fn address_is_resolved_again_only_after_dial_failure() {
+    let (sender, receiver, addresses) = pair().await;
+    sender.transport.send(vec![heartbeat(1, OTHER)]);
+    receiver.wait_for_events(|events| !events.messages.is_empty()).await;
     // The receiver closes the stream because of this message, but keeps its address.
     let mut wrong = heartbeat(2, OTHER);
     wrong.from.store_id = StoreId(9);
-    own.transport.send(vec![wrong]);
-    own.until(|own| 0 < own.count(Counter::Disconnects)).await;
-    let again = other.told(|told| 1 < told.messages.len());
-    own.send_until(|| heartbeat(1, OTHER), again).await;
-    assert_eq!(directory.asked(), 1);
+    sender.transport.send(vec![wrong]);
+    sender.until(|sender| 0 < sender.count(Counter::Disconnects)).await;
+    let again = receiver.wait_for_events(|events| 1 < events.messages.len());
+    sender.send_until(|| heartbeat(1, OTHER), again).await;
+    assert_eq!(addresses.lookups(), 1);
 }
 
 #[tokio::test]
-async fn nobody_is_told_of_lost_answers() {
-    let directory = Directory::default();
-    let own = Node::start(OWN, &directory).await;
-    own.transport.send(vec![numbered(1, OTHER, 1), heartbeat(2, OTHER)]);
-    let told = own.told(|told| !told.unreachable.is_empty()).await;
-    assert_eq!(told.unreachable, [(heartbeat(2, OTHER).region_id, heartbeat(2, OTHER).to.id)]);
-    assert_eq!(own.count(Counter::DroppedDisconnected), 2);
+async fn dropped_responses_are_not_reported_as_unreachable() {
+    let addresses = AddressBook::default();
+    let sender = Node::start(OWN, &addresses).await;
+    sender.transport.send(vec![numbered(1, OTHER, 1), heartbeat(2, OTHER)]);
+    let events = sender.wait_for_events(|events| !events.unreachable.is_empty()).await;
+    assert_eq!(events.unreachable, [(heartbeat(2, OTHER).region_id, heartbeat(2, OTHER).to.id)]);
+    assert_eq!(sender.count(Counter::DroppedDisconnected), 2);
 }
 
 #[tokio::test]
-async fn a_store_that_takes_nothing_makes_the_queue_full_and_its_peers_are_told_of() {
-    let directory = Directory::default();
-    let own = Node::start(OWN, &directory).await;
+async fn stalled_store_fills_queue_and_is_reported_unreachable() {
+    let addresses = AddressBook::default();
+    let sender = Node::start(OWN, &addresses).await;
     // This listener accepts connections but never reads from them.
-    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    directory.set(OTHER, silent.local_addr().unwrap().to_string());
+    let stalled = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    addresses.set(OTHER, stalled.local_addr().unwrap().to_string());
     let data = Bytes::from(vec![0; 1 << 20]);
     for region in 0..40 {
-        own.transport.send(vec![append(region, OTHER, data.clone())]);
+        sender.transport.send(vec![append(region, OTHER, data.clone())]);
     }
-    let dropped = own.count(Counter::DroppedFull);
-    assert!((40 - 32..).contains(&dropped), "at most 32 MiB should fit in the queue, but only {dropped} messages were dropped");
-    let told = own.told(|told| dropped as usize <= told.unreachable.len()).await;
+    let dropped = sender.count(Counter::DroppedFull);
+    assert!(
+        (40 - 32..).contains(&dropped),
+        "at most 32 MiB should fit in the queue, but only {dropped} messages were dropped"
+    );
+    let events =
+        sender.wait_for_events(|events| dropped as usize <= events.unreachable.len()).await;
     let last = append(39, OTHER, data);
-    assert!(told.unreachable.contains(&(last.region_id, last.to.id)));
+    assert!(events.unreachable.contains(&(last.region_id, last.to.id)));
 }
 
 #[tokio::test]
-async fn what_the_store_has_no_room_for_is_lost() {
-    let (own, other, _directory) = pair().await;
-    *other.inbox.room.lock().unwrap() = 3;
-    own.transport.send((0..10).map(|number| numbered(1, OTHER, number)).collect());
-    other.until(|other| other.count(Counter::Received) == 10).await;
-    other.until(|other| other.count(Counter::ReceivedDropped) == 7).await;
-    assert_eq!(numbers(&other.told_now().messages), [0, 1, 2]);
+async fn full_inbox_drops_messages() {
+    let (sender, receiver, _addresses) = pair().await;
+    *receiver.inbox.capacity.lock().unwrap() = 3;
+    sender.transport.send((0..10).map(|number| numbered(1, OTHER, number)).collect());
+    receiver.until(|receiver| receiver.count(Counter::Received) == 10).await;
+    receiver.until(|receiver| receiver.count(Counter::ReceivedDropped) == 7).await;
+    assert_eq!(numbers(&receiver.events().messages), [0, 1, 2]);
 }
 
 #[tokio::test]
-async fn a_store_of_another_cluster_is_refused() {
-    let directory = Directory::default();
-    let own = Node::start(OWN, &directory).await;
-    let other = Node::start_in(ClusterId(8), OTHER, &directory, Options::default()).await;
-    own.transport.send(vec![heartbeat(1, OTHER)]);
-    own.until(|own| 0 < own.count(Counter::Disconnects)).await;
-    assert_eq!(other.count(Counter::Refused), 1);
-    assert!(other.told_now().messages.is_empty());
+async fn rejects_store_from_another_cluster() {
+    let addresses = AddressBook::default();
+    let sender = Node::start(OWN, &addresses).await;
+    let receiver = Node::start_in(ClusterId(8), OTHER, &addresses, Options::default()).await;
+    sender.transport.send(vec![heartbeat(1, OTHER)]);
+    sender.until(|sender| 0 < sender.count(Counter::Disconnects)).await;
+    assert_eq!(receiver.count(Counter::Rejected), 1);
+    assert!(receiver.events().messages.is_empty());
 }
 
 #[tokio::test]
-async fn whoever_speaks_as_an_older_feature_level_has_it_is_understood() {
-    let (_own, other, _directory) = pair().await;
+async fn accepts_all_supported_protocol_versions() {
+    let (_sender, receiver, _addresses) = pair().await;
     for version in wire::VERSIONS {
-        let hello = StreamHello { version, ..other.hello() };
-        say(&other, vec![batch(Some(hello), &[heartbeat(1, OTHER)])]).await.unwrap();
+        let hello = StreamHello { version, ..receiver.hello() };
+        send_batches(&receiver, vec![batch(Some(hello), &[heartbeat(1, OTHER)])]).await.unwrap();
     }
-    assert_eq!(other.told_now().messages.len(), wire::VERSIONS.count());
+    assert_eq!(receiver.events().messages.len(), wire::VERSIONS.count());
 }
 
 #[tokio::test]
-async fn a_stream_that_begins_wrongly_is_refused_with_a_reason() {
-    let (_own, other, _directory) = pair().await;
-    let refused = async |spoil: fn(&mut StreamHello), code: Code, reason: &str| {
-        let mut hello = other.hello();
-        spoil(&mut hello);
+async fn rejects_invalid_hello_with_reason() {
+    let (_sender, receiver, _addresses) = pair().await;
+    let assert_rejected = async |tamper: fn(&mut StreamHello), code: Code, reason: &str| {
+        let mut hello = receiver.hello();
+        tamper(&mut hello);
         let sent = vec![batch(Some(hello), &[heartbeat(1, OTHER)])];
-        let status = say(&other, sent).await.expect_err("the stream should be rejected");
+        let status =
+            send_batches(&receiver, sent).await.expect_err("the stream should be rejected");
         assert_eq!((status.code(), status.message()), (code, reason));
     };
     let code = Code::FailedPrecondition;
-    refused(|hello| hello.cluster_id = 8, code, "this store belongs to cluster 7, but the stream is for cluster 8").await;
-    refused(|hello| hello.to_store = 3, code, "this is store 2, but the stream is for store 3").await;
-    refused(
+    assert_rejected(
+        |hello| hello.cluster_id = 8,
+        code,
+        "this store belongs to cluster 7, but the stream is for cluster 8",
+    )
+    .await;
+    assert_rejected(
+        |hello| hello.to_store = 3,
+        code,
+        "this is store 2, but the stream is for store 3",
+    )
+    .await;
+    assert_rejected(
         |hello| hello.version = 9,
         code,
         "unsupported transport version 9: this store supports versions 2 to 3",
     )
     .await;
     let copied = "sender has an invalid or duplicate store ID 2: was a data directory copied?";
-    refused(|hello| hello.from_store = 2, code, copied).await;
-    let status = say(&other, vec![batch(None, &[heartbeat(1, OTHER)])]).await.unwrap_err();
+    assert_rejected(|hello| hello.from_store = 2, code, copied).await;
+    let status =
+        send_batches(&receiver, vec![batch(None, &[heartbeat(1, OTHER)])]).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
-    assert_eq!(other.count(Counter::Refused), 5);
-    assert!(other.told_now().messages.is_empty());
-    assert_eq!(CLUSTER, ClusterId(other.hello().cluster_id));
+    assert_eq!(receiver.count(Counter::Rejected), 5);
+    assert!(receiver.events().messages.is_empty());
+    assert_eq!(CLUSTER, ClusterId(receiver.hello().cluster_id));
 }
 
 #[tokio::test]
-async fn a_damaged_batch_ends_its_stream_and_nothing_of_it_is_delivered() {
-    let (_own, other, _directory) = pair().await;
-    let good = batch(Some(other.hello()), &[heartbeat(1, OTHER)]);
-    let mut damaged = batch(None, &[heartbeat(2, OTHER)]);
-    damaged.crc32c ^= 1;
+async fn corrupt_batch_ends_stream_and_is_not_delivered() {
+    let (_sender, receiver, _addresses) = pair().await;
+    let good = batch(Some(receiver.hello()), &[heartbeat(1, OTHER)]);
+    let mut corrupt = batch(None, &[heartbeat(2, OTHER)]);
+    corrupt.crc32c ^= 1;
     let after = batch(None, &[heartbeat(3, OTHER)]);
-    let status = say(&other, vec![good, damaged, after]).await.unwrap_err();
+    let status = send_batches(&receiver, vec![good, corrupt, after]).await.unwrap_err();
     assert_eq!(status.code(), Code::DataLoss);
-    assert_eq!(other.count(Counter::Damaged), 1);
-    let told = other.told_now();
-    assert_eq!(told.messages, [heartbeat(1, OTHER)]);
+    assert_eq!(receiver.count(Counter::Corrupt), 1);
+    let events = receiver.events();
+    assert_eq!(events.messages, [heartbeat(1, OTHER)]);
 }
 
 #[tokio::test]
-async fn what_no_store_says_ends_the_stream() {
-    let (_own, other, _directory) = pair().await;
+async fn invalid_message_ends_stream() {
+    let (_sender, receiver, _addresses) = pair().await;
     let third = StoreId(3);
-    let mut of_another = heartbeat(1, OTHER);
-    of_another.from.store_id = third;
+    let mut wrong_source = heartbeat(1, OTHER);
+    wrong_source.from.store_id = third;
     let snapshot = describe(1, OTHER, 10).message;
-    for message in [heartbeat(1, third), of_another, snapshot] {
-        let sent = batch(Some(other.hello()), &[heartbeat(9, OTHER), message]);
-        let status = say(&other, vec![sent]).await.unwrap_err();
+    for message in [heartbeat(1, third), wrong_source, snapshot] {
+        let sent = batch(Some(receiver.hello()), &[heartbeat(9, OTHER), message]);
+        let status = send_batches(&receiver, vec![sent]).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
     }
     let payload = Bytes::from_static(b"\x05garbage");
     let crc32c = crc32c::crc32c(&payload);
-    let garbage = MessageBatch { hello: Some(other.hello()), payload, crc32c };
-    assert_eq!(say(&other, vec![garbage]).await.unwrap_err().code(), Code::InvalidArgument);
-    assert!(other.told_now().messages.is_empty());
+    let garbage = MessageBatch { hello: Some(receiver.hello()), payload, crc32c };
+    assert_eq!(
+        send_batches(&receiver, vec![garbage]).await.unwrap_err().code(),
+        Code::InvalidArgument
+    );
+    assert!(receiver.events().messages.is_empty());
 }
 
 #[tokio::test]
-async fn a_snapshot_among_messages_is_not_sent() {
-    let (own, other, _directory) = pair().await;
-    own.transport.send(vec![describe(1, OTHER, 10).message, numbered(1, OTHER, 1)]);
-    let told = other.told(|told| !told.messages.is_empty()).await;
-    assert_eq!(numbers(&told.messages), [1]);
-    assert_eq!(own.count(Counter::DroppedInvalid), 1);
+async fn snapshot_in_message_batch_is_dropped() {
+    let (sender, receiver, _addresses) = pair().await;
+    sender.transport.send(vec![describe(1, OTHER, 10).message, numbered(1, OTHER, 1)]);
+    let events = receiver.wait_for_events(|events| !events.messages.is_empty()).await;
+    assert_eq!(numbers(&events.messages), [1]);
+    assert_eq!(sender.count(Counter::DroppedInvalid), 1);
 }
 
 #[tokio::test]
-async fn streams_end_when_the_transport_stops_so_that_the_process_can() {
-    let (own, other, _directory) = pair().await;
-    own.transport.send(vec![heartbeat(1, OTHER)]);
-    other.told(|told| !told.messages.is_empty()).await;
-    other.transport.stop();
-    other.drain().await;
-    own.transport.stop();
-    own.transport.send(vec![heartbeat(1, OTHER), heartbeat(1, StoreId(3))]);
+async fn stopping_transport_closes_streams_for_shutdown() {
+    let (sender, receiver, _addresses) = pair().await;
+    sender.transport.send(vec![heartbeat(1, OTHER)]);
+    receiver.wait_for_events(|events| !events.messages.is_empty()).await;
+    receiver.transport.stop();
+    receiver.drain().await;
+    sender.transport.stop();
+    sender.transport.send(vec![heartbeat(1, OTHER), heartbeat(1, StoreId(3))]);
 }

@@ -108,9 +108,9 @@ fn raft_body() -> impl Strategy<Value = MessageBody> {
     ]
 }
 
-fn asleep() -> impl Strategy<Value = Asleep> {
+fn hibernated() -> impl Strategy<Value = HibernateNotice> {
     (any::<u64>(), any::<u64>(), any::<u64>(), any::<u64>(), any::<u64>()).prop_map(
-        |(id, from, to, term, index)| Asleep {
+        |(id, from, to, term, index)| HibernateNotice {
             region_id: RegionId(id),
             from: PeerId(from),
             to: PeerId(to),
@@ -136,17 +136,17 @@ fn any_message() -> impl Strategy<Value = StoreMessage> {
         .prop_map(|(from, to, term, body)| Message { from, to, term, body })
         .boxed();
     let body = prop_oneof![
-        1 => Just(StoreBody::AmIMember),
+        1 => Just(StoreBody::CheckStalePeer),
         1 => Just(StoreBody::Wake),
         1 => Just(StoreBody::Ping),
-        1 => vec(asleep(), 0..5).prop_map(|regions| StoreBody::Sleep { regions }),
-        1 => region().prop_map(|region| StoreBody::Gone { region }),
+        1 => vec(hibernated(), 0..5).prop_map(|regions| StoreBody::Hibernate { regions }),
+        1 => region().prop_map(|region| StoreBody::PeerRemoved { region }),
         1 => (raft.clone(), any::<u64>())
             .prop_map(|(message, ts)| StoreBody::ReadAt { message, ts: TimeStamp(ts) }),
         1 => (any::<u64>(), vec(resolved(), 0..5))
-            .prop_map(|(ts, regions)| StoreBody::Resolve { ts: TimeStamp(ts), regions }),
-        1 => exceptions().prop_map(|(ts, but)| StoreBody::Agree { ts, but }),
-        1 => exceptions().prop_map(|(ts, but)| StoreBody::Resolved { ts, but }),
+            .prop_map(|(ts, regions)| StoreBody::CheckLeader { ts: TimeStamp(ts), regions }),
+        1 => exceptions().prop_map(|(ts, but)| StoreBody::CheckLeaderResponse { ts, except: but }),
+        1 => exceptions().prop_map(|(ts, but)| StoreBody::Resolved { ts, except: but }),
         14 => (raft, range()).prop_map(|(message, range)| StoreBody::Raft { message, range }),
     ];
     (any::<u64>(), any_peer(), any_peer(), epoch(), body).prop_map(
@@ -204,12 +204,12 @@ proptest! {
 }
 
 #[test]
-fn every_variant_is_drawn() {
+fn strategy_covers_every_variant() {
     use proptest::strategy::ValueTree;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let drawn: std::collections::BTreeSet<&str> =
+    let generated: std::collections::BTreeSet<&str> =
         (0..1000).map(|_| raft_body().new_tree(&mut runner).unwrap().current().name()).collect();
-    assert_eq!(drawn.len(), 14);
+    assert_eq!(generated.len(), 14);
 }
 
 /// Encodes and decodes `sent`, and returns true if the first message's entry data is still a slice
@@ -218,19 +218,24 @@ fn stays_in_payload(sent: &[StoreMessage]) -> bool {
     let payload = payload(sent);
     let received = messages(payload.clone()).unwrap();
     assert_eq!(received, sent);
-    let StoreBody::Raft { message, .. } = &received[0].body else { panic!("expected a Raft message") };
+    let StoreBody::Raft { message, .. } = &received[0].body else {
+        panic!("expected a Raft message")
+    };
     let MessageBody::Append { entries, .. } = &message.body else { panic!("expected an append") };
     payload.as_ptr_range().contains(&entries[0].data.as_ptr())
 }
 
 #[test]
-fn entries_stay_in_their_payload_if_they_are_most_of_it() {
+fn entries_are_zero_copy_only_if_most_of_payload() {
     let large = append(1, StoreId(2), Bytes::from(vec![7; 10_000]));
     let small = append(1, StoreId(2), Bytes::from(vec![7; 300]));
     let beats = |count| (0..count).map(|region| heartbeat(region, StoreId(2)));
     assert!(stays_in_payload(std::slice::from_ref(&large)));
     assert!(stays_in_payload(&vec![small.clone(); 100]));
-    assert!(!stays_in_payload(std::slice::from_ref(&small)), "a small entry should not keep the read buffer alive");
+    assert!(
+        !stays_in_payload(std::slice::from_ref(&small)),
+        "a small entry should not keep the read buffer alive"
+    );
     let many: Vec<StoreMessage> = [large].into_iter().chain(beats(1000)).collect();
     assert!(!stays_in_payload(&many));
     let many: Vec<StoreMessage> = [small].into_iter().chain(beats(1000)).collect();
@@ -238,36 +243,36 @@ fn entries_stay_in_their_payload_if_they_are_most_of_it() {
 }
 
 #[test]
-fn what_no_store_says_is_refused() {
+fn rejects_invalid_messages() {
     let good = || {
         to_wire(StoreMessage {
             region_id: RegionId(1),
             from: Peer::default(),
             to: Peer::default(),
             epoch: RegionEpoch::FIRST,
-            body: StoreBody::Gone {
+            body: StoreBody::PeerRemoved {
                 region: Region { peers: vec![Peer::default()], ..Region::default() },
             },
         })
     };
     #[track_caller]
-    fn assert_refused(message: wire::StoreMessage, what: &'static str) {
-        assert_eq!(from_wire(message), Err(WireError::Invalid(what)));
+    fn assert_rejected(message: wire::StoreMessage, field: &'static str) {
+        assert_eq!(from_wire(message), Err(WireError::Invalid(field)));
     }
-    let with = |spoil: fn(&mut wire::StoreMessage)| {
+    let with = |tamper: fn(&mut wire::StoreMessage)| {
         let mut message = good();
-        spoil(&mut message);
+        tamper(&mut message);
         message
     };
     assert!(from_wire(good()).is_ok());
-    assert_refused(wire::StoreMessage::default(), "message body");
-    assert_refused(with(|message| message.from_role = 4), "peer role");
-    assert_refused(with(|message| message.to_role = -1), "peer role");
-    assert_refused(
+    assert_rejected(wire::StoreMessage::default(), "message body");
+    assert_rejected(with(|message| message.from_role = 4), "peer role");
+    assert_rejected(with(|message| message.to_role = -1), "peer role");
+    assert_rejected(
         with(|message| message.body = Some(store_message::Body::Gone(wire::Gone::default()))),
         "region",
     );
-    assert_refused(
+    assert_rejected(
         with(|message| {
             message.body = Some(store_message::Body::Raft(wire::RaftMessage::default()));
         }),
@@ -283,15 +288,15 @@ fn what_no_store_says_is_refused() {
         raft_message::Body::Append(wire::Append { entries: vec![entry], ..wire::Append::default() })
     };
     let kind = wire::Entry { kind: 2, ..wire::Entry::default() };
-    assert_refused(raft(append(kind)), "Raft entry kind");
+    assert_rejected(raft(append(kind)), "Raft entry kind");
     let data = Bytes::from(vec![0; limits::ENTRY_BYTES_MAX + 1]);
     let large = wire::Entry { data, ..wire::Entry::default() };
-    assert_refused(raft(append(large)), "Raft entry length");
+    assert_rejected(raft(append(large)), "Raft entry length");
     let snapshot = raft_message::Body::Snapshot(wire::RaftSnapshot::default());
-    assert_refused(raft(snapshot), "snapshot conf state");
+    assert_rejected(raft(snapshot), "snapshot conf state");
     let mut region = good();
     if let Some(store_message::Body::Gone(gone)) = &mut region.body {
         gone.region.as_mut().unwrap().peers[0].role = -1;
     }
-    assert_refused(region, "peer role");
+    assert_rejected(region, "peer role");
 }

@@ -13,42 +13,42 @@ use super::{
 /// Prints the backups in `repository`. Backups with a corrupt manifest are reported as errors after
 /// the list.
 pub(super) fn run(global: &Global, repository: &Repository) -> Result<(), CliError> {
-    let (backups, damaged) = block_on(async {
-        let (mut backups, mut damaged) = (Vec::new(), Vec::new());
+    let (backups, corrupt) = block_on(async {
+        let (mut backups, mut corrupt) = (Vec::new(), Vec::new());
         for name in repository.names().await? {
             match repository.manifest(&name).await {
                 Ok(backup) => backups.push(backup),
-                Err(error @ Error::Damaged { .. }) => damaged.push(CliError::from(error)),
+                Err(error @ Error::Corrupt { .. }) => corrupt.push(CliError::from(error)),
                 // A concurrent prune has removed the backup.
                 Err(Error::NotFound(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok((backups, damaged))
+        Ok((backups, corrupt))
     })?;
     io::stdout().lock().write_all(show(&backups, global.output).as_bytes())?;
-    if let Some(partial) = backups.iter().rfind(|backup| backup.head.is_partial()) {
-        super::warn_if_partial(global, &partial.head);
+    if let Some(partial) = backups.iter().rfind(|backup| backup.header.is_partial()) {
+        super::warn_if_partial(global, &partial.header);
     }
-    damaged.into_iter().reduce(CliError::and).map_or(Ok(()), Err)
+    corrupt.into_iter().reduce(CliError::and).map_or(Ok(()), Err)
 }
 
 fn show(backups: &[Manifest], format: Format) -> String {
-    let sums = |backup: &Manifest| {
-        let pairs: u64 = backup.pieces().map(|piece| piece.pairs).sum();
-        (pairs, backup.pieces().map(|piece| piece.bytes).sum::<u64>())
+    let totals = |backup: &Manifest| {
+        let pairs: u64 = backup.chunks().map(|piece| piece.pairs).sum();
+        (pairs, backup.chunks().map(|piece| piece.bytes).sum::<u64>())
     };
     let rows = backups.iter().map(|backup| {
-        let (pairs, bytes) = sums(backup);
-        let cluster = backup.head.cluster.to_string();
-        vec![pairs.to_string(), output::bytes(bytes), cluster, backup.head.name()]
+        let (pairs, bytes) = totals(backup);
+        let cluster = backup.header.cluster.to_string();
+        vec![pairs.to_string(), output::bytes(bytes), cluster, backup.header.name()]
     });
     match format {
         Format::Json => {
             let line = |backup: &Manifest| {
-                let (head, (pairs, bytes)) = (backup.head, sums(backup));
+                let (head, (pairs, bytes)) = (backup.header, totals(backup));
                 let line = json!({
-                    "backup": head.name(), "cluster": head.cluster.0, "timestamp": head.at.0,
+                    "backup": head.name(), "cluster": head.cluster.0, "timestamp": head.backup_ts.0,
                     "api": head.api.name(), "keys": pairs, "bytes": bytes, "partial": head.is_partial(),
                     "keyspaces": backup.keyspaces.iter().map(|keyspace| &keyspace.name).collect::<Vec<_>>(),
                 });
@@ -56,7 +56,7 @@ fn show(backups: &[Manifest], format: Format) -> String {
             };
             backups.iter().map(line).collect()
         }
-        Format::Plain => backups.iter().map(|backup| backup.head.name() + "\n").collect(),
+        Format::Plain => backups.iter().map(|backup| backup.header.name() + "\n").collect(),
         Format::Table => {
             let columns = [
                 ("KEYS", Align::Right),

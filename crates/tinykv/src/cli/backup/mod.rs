@@ -4,9 +4,9 @@
 //! Results go to stdout. Progress goes to stderr, but only if stderr is a terminal.
 
 mod list;
+mod progress;
 mod restore;
 mod verify;
-mod watch;
 
 use std::{
     io::{self, Write as _},
@@ -16,8 +16,8 @@ use std::{
 };
 
 use backup::{
-    BackupDone, BackupOptions, Extent, Folder, Objects, Progress, Repository, S3_SCHEME, Storage,
-    back_up, prune,
+    BackupOptions, BackupSummary, BackupType, LocalStorage, ObjectStorage, Progress, Repository,
+    S3_SCHEME, Storage, back_up, prune,
 };
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -29,22 +29,25 @@ use super::{
     output::{self, count},
 };
 
+use progress::with_progress_bar;
 pub(super) use restore::{RestoreArgs, run as restore};
-use watch::watched;
 
 /// Arguments for `tinykv backup`.
 #[derive(Debug, Args)]
 #[command(
     subcommand_negates_reqs = true,
-    after_long_help = "Examples:\n  \
-    tinykv backup /mnt/backups                   back up the cluster, storing only new data\n  \
-    tinykv backup list /mnt/backups              list the backups\n  \
-    tinykv backup verify /mnt/backups            check that the backups are intact\n  \
-    tinykv backup prune /mnt/backups --keep 7d   remove backups older than seven days\n  \
-    tinykv restore /mnt/backups                  restore the newest backup\n\n\
-    All of these commands also accept s3://BUCKET/PREFIX, for S3 or an S3-compatible object store. They read the credentials from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and the location from AWS_REGION and AWS_ENDPOINT_URL.\n\n\
-    Transactional data is backed up as a consistent snapshot at a single timestamp. Raw data has no MVCC versions, so each region is captured at a different point in time. Data is stored in chunks, which backups share. The output calls them \"pieces\".\n\n\
-    Rerun the command to resume an interrupted backup."
+    after_long_help = "Examples:\n  tinykv backup /mnt/backups                   back up the cluster, storing \
+         only new data\n  tinykv backup list /mnt/backups              list the backups\n  tinykv \
+         backup verify /mnt/backups            check that the backups are intact\n  tinykv backup \
+         prune /mnt/backups --keep 7d   remove backups older than seven days\n  tinykv restore \
+         /mnt/backups                  restore the newest backup\n\n\
+         All of these commands also accept s3://BUCKET/PREFIX, for S3 or an S3-compatible object \
+         store. They read the credentials from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and \
+         the location from AWS_REGION and AWS_ENDPOINT_URL.\n\n\
+         Transactional data is backed up as a consistent snapshot at a single timestamp. Raw data \
+         has no MVCC versions, so each region is captured at a different point in time. Data is \
+         stored in chunks, which backups share. The output calls them \"pieces\".\n\n\
+         Rerun the command to resume an interrupted backup."
 )]
 pub(super) struct BackupArgs {
     /// Directory or s3://BUCKET/PREFIX to store the backup in. A directory is created if it does
@@ -100,10 +103,10 @@ fn parse_keep(text: &str) -> Result<Duration, String> {
 /// Runs `tinykv backup`.
 pub(super) fn run(global: &Global, args: BackupArgs) -> Result<(), CliError> {
     let text = match (args.action, args.dir) {
-        (Some(Action::List { dir }), _) => return list::run(global, &existing(&dir)?),
+        (Some(Action::List { dir }), _) => return list::run(global, &existing_repository(&dir)?),
         (Some(Action::Verify(args)), _) => return verify::run(global, &args),
         (Some(Action::Prune { dir, keep, forget_cluster }), _) => {
-            let repository = existing(&dir)?;
+            let repository = existing_repository(&dir)?;
             let forgotten: Vec<ClusterId> = forget_cluster.into_iter().map(ClusterId).collect();
             let pruned = block_on(async { Ok(prune(&repository, keep, &forgotten).await?) })?;
             for name in &pruned.in_use {
@@ -116,31 +119,37 @@ pub(super) fn run(global: &Global, args: BackupArgs) -> Result<(), CliError> {
                 output::warn(
                     global,
                     &format!(
-                        "the newest backup of cluster {cluster} never expires; if that cluster no longer exists, \
-                     add --forget-cluster {cluster}"
+                        "the newest backup of cluster {cluster} never expires; if that cluster no \
+                         longer exists, add --forget-cluster {cluster}"
                     ),
                 );
             }
             match global.output {
                 Format::Json => {
-                    let removed = json!({ "removed": pruned.backups, "pieces": pruned.pieces, "left": pruned.left, "in_use": pruned.in_use });
+                    let removed = json!({ "removed": pruned.backups, "pieces": pruned.chunks, "left": pruned.remaining, "in_use": pruned.in_use });
                     format!("{removed}\n")
                 }
                 Format::Table | Format::Plain => format!(
                     "removed {} and {}; {} left\n",
                     count(pruned.backups.len(), "backup"),
-                    count(pruned.pieces, "piece"),
-                    count(pruned.left, "backup")
+                    count(pruned.chunks, "piece"),
+                    count(pruned.remaining, "backup")
                 ),
             }
         }
-        (None, Some(dir)) => show(&make(global, &dir, args.rate)?, global.output),
-        (None, None) => return Err(CliError::usage("backup requires a directory or s3://BUCKET/PREFIX")),
+        (None, Some(dir)) => show(&create_backup(global, &dir, args.rate)?, global.output),
+        (None, None) => {
+            return Err(CliError::usage("backup requires a directory or s3://BUCKET/PREFIX"));
+        }
     };
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
 
-fn make(global: &Global, dir: &Path, rate: Option<ByteSize>) -> Result<BackupDone, CliError> {
+fn create_backup(
+    global: &Global,
+    dir: &Path,
+    rate: Option<ByteSize>,
+) -> Result<BackupSummary, CliError> {
     let repository = repository(dir)?;
     let bytes_per_second = rate.map(ByteSize::bytes).filter(|&rate| 0 < rate);
     let options = BackupOptions { bytes_per_second };
@@ -148,21 +157,30 @@ fn make(global: &Global, dir: &Path, rate: Option<ByteSize>) -> Result<BackupDon
         let client = connect(global).await?;
         let progress = Progress::default();
         let work = back_up(&client, &repository, &options, &progress);
-        Ok(watched(global, "backup", &progress, work).await?)
+        Ok(with_progress_bar(global, "backup", &progress, work).await?)
     })
 }
 
-fn show(done: &BackupDone, format: Format) -> String {
-    let BackupDone { name, head, was_begun, extent, pairs, bytes, pieces, new_pieces } = done;
+fn show(done: &BackupSummary, format: Format) -> String {
+    let BackupSummary {
+        name,
+        header: head,
+        resumed: was_begun,
+        backup_type: extent,
+        pairs,
+        bytes,
+        chunks: pieces,
+        new_chunks: new_pieces,
+    } = done;
     let (since, lapsed) = match extent {
-        Extent::All => (None, None),
-        Extent::Since(before) => (Some(before), None),
-        Extent::Lapsed(before) => (None, Some(before)),
+        BackupType::Full => (None, None),
+        BackupType::Incremental(before) => (Some(before), None),
+        BackupType::BaseExpired(before) => (None, Some(before)),
     };
     match format {
         Format::Json => {
             let done = json!({
-                "backup": name, "cluster": head.cluster.0, "timestamp": head.at.0, "continued": was_begun,
+                "backup": name, "cluster": head.cluster.0, "timestamp": head.backup_ts.0, "continued": was_begun,
                 "keys": pairs, "bytes": bytes, "pieces": pieces, "new_pieces": new_pieces,
                 "since": since, "lapsed": lapsed,
             });
@@ -181,7 +199,9 @@ fn show(done: &BackupDone, format: Format) -> String {
             }
             if let Some(before) = lapsed {
                 text += &format!(
-                    "\nAll data was read, because the MVCC versions since backup {before} were no longer protected from garbage collection."
+                    "\n\
+                     All data was read, because the MVCC versions since backup {before} were no \
+                     longer protected from garbage collection."
                 );
             }
             text + "\n"
@@ -190,12 +210,13 @@ fn show(done: &BackupDone, format: Format) -> String {
 }
 
 /// Prints a warning if the backup is of an API v2 cluster but contains only the keyspace `DEFAULT`.
-fn warn_if_partial(global: &Global, head: &backup::Head) {
+fn warn_if_partial(global: &Global, head: &backup::Header) {
     if head.is_partial() {
         output::warn(
             global,
             &format!(
-                "backup {} is partial: backup format 1 contains only the keyspace DEFAULT, and no other keyspaces or SQL tables. Take a new backup to include them.",
+                "backup {} is partial: backup format 1 contains only the keyspace DEFAULT, and no \
+                 other keyspaces or SQL tables. Take a new backup to include them.",
                 head.name()
             ),
         );
@@ -209,14 +230,17 @@ fn keys(number: u64) -> String {
 
 /// Opens a backup repository that should already exist. Returns an error if `dir` is a local path
 /// that is not a directory.
-fn existing(dir: &Path) -> Result<Repository, CliError> {
+fn existing_repository(dir: &Path) -> Result<Repository, CliError> {
     let repository = repository(dir)?;
     if !dir.to_string_lossy().contains("://") && !dir.is_dir() {
         return Err(CliError::new(
             Code::BackupNotFound,
             format!("backup directory {} does not exist", dir.display()),
         )
-        .with_cause("The path is wrong, its file system is not mounted, or no backup has been taken there yet.")
+        .with_cause(
+            "The path is wrong, its file system is not mounted, or no backup has been taken there \
+             yet.",
+        )
         .with_remedy("check the path, or create the first backup with `tinykv backup DIR`"));
     }
     Ok(repository)
@@ -225,14 +249,16 @@ fn existing(dir: &Path) -> Result<Repository, CliError> {
 /// Opens the backup repository at `dir`, which is a local directory or an S3 URL.
 fn repository(dir: &Path) -> Result<Repository, CliError> {
     let storage: Arc<dyn Storage> = match dir.to_str().filter(|text| text.contains("://")) {
-        None => Arc::new(Folder::new(dir)),
+        None => Arc::new(LocalStorage::new(dir)),
         Some(text) if text.starts_with(S3_SCHEME) => {
-            Arc::new(Objects::s3(text, |name| std::env::var(name).ok())?)
+            Arc::new(ObjectStorage::s3(text, |name| std::env::var(name).ok())?)
         }
         Some(text) => {
             let message = format!("unsupported backup location {text}");
             return Err(CliError::new(Code::Unsupported, message)
-                .with_cause("Backups can be stored only in a directory or an S3-compatible object store.")
+                .with_cause(
+                    "Backups can be stored only in a directory or an S3-compatible object store.",
+                )
                 .with_remedy("use s3://BUCKET/PREFIX or a directory path"));
         }
     };
@@ -245,18 +271,30 @@ impl From<backup::Error> for CliError {
             backup::Error::Cluster(error) => error.into(),
             backup::Error::Storage { ref name, .. } if name.starts_with(S3_SCHEME) => {
                 CliError::new(error.code(), error.to_string())
-                    .with_cause("The object store is not fully configured, is unreachable, or rejected the request.")
+                    .with_cause(
+                        "The object store is not fully configured, is unreachable, or rejected \
+                         the request.",
+                    )
                     .with_remedy(
-                        "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL; then rerun the command",
+                        "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and \
+                         AWS_REGION or AWS_ENDPOINT_URL; then rerun the command",
                     )
             }
             backup::Error::Unconditional { .. } => CliError::new(error.code(), error.to_string())
-                .with_cause("Without conditional writes, a concurrent prune could delete parts of a new backup.")
-                .with_remedy("upgrade the S3 server, or back up to a directory and copy the directory to S3"),
-            backup::Error::NoDestination(message) => CliError::new(Code::RestoreOccupied, message)
-                .with_cause("The backup contains keys for which this cluster has no matching keyspace.")
+                .with_cause(
+                    "Without conditional writes, a concurrent prune could delete parts of a new \
+                     backup.",
+                )
                 .with_remedy(
-                    "restore into a new cluster with storage.api = \"v2\", or restore one keyspace with --keyspace NAME",
+                    "upgrade the S3 server, or back up to a directory and copy the directory to S3",
+                ),
+            backup::Error::NoDestination(message) => CliError::new(Code::RestoreOccupied, message)
+                .with_cause(
+                    "The backup contains keys for which this cluster has no matching keyspace.",
+                )
+                .with_remedy(
+                    "restore into a new cluster with storage.api = \"v2\", or restore one \
+                     keyspace with --keyspace NAME",
                 ),
             error => CliError::new(error.code(), error.to_string()),
         }
@@ -265,7 +303,7 @@ impl From<backup::Error> for CliError {
 
 #[cfg(test)]
 mod tests {
-    use backup::Head;
+    use backup::Header;
     use clap::Parser;
     use types::{ApiMode, TimeStamp};
 
@@ -277,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_backed_up_to_and_a_word_is_something_else() {
+    fn parses_directory_argument_and_subcommands() {
         let parse = |args: &[&str]| {
             let Cli::Backup(args) = Cli::try_parse_from([&["t", "backup"], args].concat())?;
             Ok::<_, clap::Error>(args)
@@ -295,17 +333,17 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_says_what_it_has_and_what_was_new() {
-        let head = Head::new(ClusterId(7), ApiMode::V1, TimeStamp::compose(1_769_847_300_123, 0));
-        let done = BackupDone {
+    fn backup_summary_reports_size_and_new_chunks() {
+        let head = Header::new(ClusterId(7), ApiMode::V1, TimeStamp::compose(1_769_847_300_123, 0));
+        let done = BackupSummary {
             name: head.name(),
-            head,
-            was_begun: true,
-            extent: Extent::Since("20260130-081500-123".to_owned()),
+            header: head,
+            resumed: true,
+            backup_type: BackupType::Incremental("20260130-081500-123".to_owned()),
             pairs: 1204,
             bytes: 3 << 20,
-            pieces: 5,
-            new_pieces: 2,
+            chunks: 5,
+            new_chunks: 2,
         };
         insta::assert_snapshot!(show(&done, Format::Table), @"backup 20260131-081500-123: 1204 keys, 3.0 MiB; 2 of 5 pieces new; gone on with");
         assert_eq!(show(&done, Format::Plain), "20260131-081500-123\n");
@@ -315,9 +353,10 @@ mod tests {
             (&json["since"], &json["lapsed"]),
             (&"20260130-081500-123".into(), &json!(null))
         );
-        let extent = Extent::Lapsed("20260130-081500-123".to_owned());
-        let said = show(&BackupDone { extent, ..done }, Format::Table);
-        let why = "the MVCC versions since backup 20260130-081500-123 were no longer protected from garbage collection.\n";
-        assert!(said.ends_with(why), "{said}");
+        let extent = BackupType::BaseExpired("20260130-081500-123".to_owned());
+        let summary = show(&BackupSummary { backup_type: extent, ..done }, Format::Table);
+        let why = "the MVCC versions since backup 20260130-081500-123 were no longer protected from \
+             garbage collection.\n";
+        assert!(summary.ends_with(why), "{summary}");
     }
 }

@@ -11,7 +11,8 @@ use serde_json::json;
 use types::Code;
 
 use super::{
-    CliError, Format, Global, block_on, connect, keys, repository, warn_if_partial, watched,
+    CliError, Format, Global, block_on, connect, keys, repository, warn_if_partial,
+    with_progress_bar,
 };
 use crate::cli::{
     Exit,
@@ -22,13 +23,16 @@ use crate::cli::{
 
 /// Arguments for `tinykv restore`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv restore /mnt/backups                                  restore the newest backup into an empty cluster\n  \
-    tinykv restore /mnt/backups --only-missing                   restore deleted keys into a live cluster\n  \
-    tinykv restore /mnt/backups --keyspace shop                  restore one keyspace\n  \
-    tinykv restore /mnt/backups --backup 20260131                restore the newest backup of that day\n  \
-    tinykv restore /mnt/backups --prefix user/ --to old-user/    restore some keys under a different prefix\n\n\
-    Rerun the command to resume an interrupted restore. A restore is not atomic: readers see the keys as they arrive.")]
+#[command(
+    after_long_help = "Examples:\n  tinykv restore /mnt/backups                                  restore the newest \
+     backup into an empty cluster\n  tinykv restore /mnt/backups --only-missing                   \
+     restore deleted keys into a live cluster\n  tinykv restore /mnt/backups --keyspace \
+     shop                  restore one keyspace\n  tinykv restore /mnt/backups --backup \
+     20260131                restore the newest backup of that day\n  tinykv restore /mnt/backups \
+     --prefix user/ --to old-user/    restore some keys under a different prefix\n\n\
+     Rerun the command to resume an interrupted restore. A restore is not atomic: readers see the \
+     keys as they arrive."
+)]
 pub(in crate::cli) struct RestoreArgs {
     /// Directory or s3://BUCKET/PREFIX that contains the backups.
     #[arg(value_name = "DIR")]
@@ -75,8 +79,8 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         RestoreOptions { target: Target { from, to }, keyspace: args.keyspace, on_conflict };
     let candidates = block_on(async { Ok(repository.candidates(args.backup.as_deref()).await?) })?;
     let manifest = choose(candidates, args.cluster)?;
-    let name = manifest.head.name();
-    warn_if_partial(global, &manifest.head);
+    let name = manifest.header.name();
+    warn_if_partial(global, &manifest.header);
     if args.overwrite {
         confirm(args.yes, &format!("Overwrite the cluster's data with backup {name}?"))?;
     }
@@ -84,7 +88,7 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
         let client = connect(global).await?;
         let progress = Progress::default();
         let work = backup::restore(&client, &repository, &manifest, &options, &progress);
-        Ok(watched(global, "restore", &progress, work).await?)
+        Ok(with_progress_bar(global, "restore", &progress, work).await?)
     })?;
     if !done.skipped_keyspaces.is_empty() {
         let names = done.skipped_keyspaces.join(", ");
@@ -123,10 +127,10 @@ fn choose(candidates: Candidates, cluster: Option<u64>) -> Result<Manifest, CliE
         cluster => cluster,
     };
     let chosen =
-        newest.into_iter().find(|backup| cluster.is_none_or(|id| id == backup.head.cluster.0));
+        newest.into_iter().find(|backup| cluster.is_none_or(|id| id == backup.header.cluster.0));
     match (chosen, unreadable) {
         // Fail if a newer backup is unreadable, because it may be the one that the user expects.
-        (Some(chosen), Some((name, error))) if chosen.head.name() < name => Err(error.into()),
+        (Some(chosen), Some((name, error))) if chosen.header.name() < name => Err(error.into()),
         (Some(chosen), _) => Ok(chosen),
         (None, Some((_, error))) => Err(error.into()),
         (None, None) => {
@@ -138,16 +142,25 @@ fn choose(candidates: Candidates, cluster: Option<u64>) -> Result<Manifest, CliE
 
 fn ask_for_cluster(newest: &[Manifest]) -> Result<u64, CliError> {
     let describe = |backup: &Manifest| {
-        let pairs = keys(backup.pieces().map(|piece| piece.pairs).sum());
-        format!("cluster {} (newest backup {}, {pairs})", backup.head.cluster, backup.head.name())
+        let pairs = keys(backup.chunks().map(|piece| piece.pairs).sum());
+        format!(
+            "cluster {} (newest backup {}, {pairs})",
+            backup.header.cluster,
+            backup.header.name()
+        )
     };
     let clusters: Vec<String> = newest.iter().map(describe).collect();
-    let question =
-        format!("Found backups of several clusters:\n  {}\nID of the cluster to restore:", clusters.join("\n  "));
+    let question = format!(
+        "Found backups of several clusters:\n  {}\nID of the cluster to restore:",
+        clusters.join("\n  ")
+    );
     prompt(&question)?.and_then(|typed| typed.parse().ok()).ok_or_else(|| {
         let message = format!("found backups of several clusters: {}", clusters.join(", "));
         CliError::new(Code::InvalidRequest, message)
-            .with_cause("A rebuilt cluster has a new ID, and its backups may be empty. Nothing was restored.")
+            .with_cause(
+                "A rebuilt cluster has a new ID, and its backups may be empty. Nothing was \
+                 restored.",
+            )
             .with_remedy("choose one with --cluster ID or --backup NAME")
             .with_exit(Exit::Refused)
     })

@@ -5,18 +5,18 @@ use std::{
     path::PathBuf,
 };
 
-use backup::{Damage, Progress, Verified, verify};
+use backup::{Corruption, Progress, VerifySummary, verify};
 use clap::Args;
 use serde_json::json;
 
 use super::{
-    CliError, Format, Global, block_on, existing,
+    CliError, Format, Global, block_on, existing_repository,
     output::{self, count},
-    watched,
+    with_progress_bar,
 };
 
 /// The maximum number of corrupt files to report individually.
-const NAMED: usize = 20;
+const REPORTED_FILES_MAX: usize = 20;
 
 /// Arguments for `tinykv backup verify`.
 #[derive(Debug, Args)]
@@ -35,32 +35,34 @@ pub(super) struct VerifyArgs {
 
 /// Runs `tinykv backup verify`.
 pub(super) fn run(global: &Global, args: &VerifyArgs) -> Result<(), CliError> {
-    let repository = existing(&args.dir)?;
+    let repository = existing_repository(&args.dir)?;
     let verified = block_on(async {
         let newest = repository.find(args.backup.as_deref()).await?;
         let backups = if args.backup.is_some() { vec![newest] } else { repository.names().await? };
         let progress = Progress::default();
         let work = verify(&repository, &backups, &progress);
-        let verified = watched(global, "verify", &progress, work).await?;
+        let verified = with_progress_bar(global, "verify", &progress, work).await?;
         if args.remove_damaged {
-            verified.remove_damaged(&repository).await?;
+            verified.remove_corrupt(&repository).await?;
         }
         Ok(verified)
     })?;
     io::stdout().lock().write_all(show(&verified, global.output).as_bytes())?;
-    match verified.damaged.iter().take(NAMED).map(report).reduce(CliError::and) {
+    match verified.corrupt.iter().take(REPORTED_FILES_MAX).map(report).reduce(CliError::and) {
         None => Ok(()),
         Some(damaged) => Err(damaged),
     }
 }
 
-fn report(damage: &Damage) -> CliError {
-    CliError::from(damage.what.clone())
-        .with_cause(format!("The file is required by these backups: {}.", damage.backups.join(", ")))
+fn report(damage: &Corruption) -> CliError {
+    CliError::from(damage.error.clone()).with_cause(format!(
+        "The file is required by these backups: {}.",
+        damage.backups.join(", ")
+    ))
 }
 
-fn show(verified: &Verified, format: Format) -> String {
-    let Verified { backups, pieces, bytes, damaged } = verified;
+fn show(verified: &VerifySummary, format: Format) -> String {
+    let VerifySummary { backups, chunks: pieces, bytes, corrupt: damaged } = verified;
     match format {
         Format::Json => {
             let sum = json!({ "backups": backups, "pieces": pieces, "bytes": bytes, "damaged": damaged.len() });

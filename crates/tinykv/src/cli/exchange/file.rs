@@ -11,14 +11,14 @@ use tempfile::{Builder, TempPath};
 
 /// A temporary file that replaces the destination on `commit`, and is deleted if dropped before
 /// that.
-pub(super) struct Replaced {
-    written: TempPath,
+pub(super) struct PendingFile {
+    temp_path: TempPath,
     path: PathBuf,
 }
 
 /// Creates a temporary file that will replace `path`. If `path` is a pipe or a device, or its
 /// directory does not allow new files, opens `path` directly instead.
-pub(super) fn create(path: &Path) -> io::Result<(File, Option<Replaced>)> {
+pub(super) fn create(path: &Path) -> io::Result<(File, Option<PendingFile>)> {
     // Resolve symlinks, so that the target is replaced and not the link.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let permissions = match fs::metadata(&path) {
@@ -27,21 +27,21 @@ pub(super) fn create(path: &Path) -> io::Result<(File, Option<Replaced>)> {
         // An export contains user data, so make a new file readable only by its owner.
         Err(_) => Permissions::from_mode(0o600),
     };
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let folder = folder.unwrap_or(Path::new("."));
-    match Builder::new().permissions(permissions).tempfile_in(folder) {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = dir.unwrap_or(Path::new("."));
+    match Builder::new().permissions(permissions).tempfile_in(dir) {
         Ok(file) => {
-            let (file, written) = file.into_parts();
-            Ok((file, Some(Replaced { written, path })))
+            let (file, temp_path) = file.into_parts();
+            Ok((file, Some(PendingFile { temp_path, path })))
         }
         Err(_) => Ok((File::create(&path)?, None)),
     }
 }
 
-impl Replaced {
+impl PendingFile {
     /// Renames the temporary file to the destination. Call this after all data has been written.
-    pub(super) fn done(self) -> io::Result<()> {
-        Ok(self.written.persist(self.path)?)
+    pub(super) fn commit(self) -> io::Result<()> {
+        Ok(self.temp_path.persist(self.path)?)
     }
 }
 
@@ -52,9 +52,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_by_one_that_is_whole() {
-        let folder = tempfile::tempdir().unwrap();
-        let (file, link) = (folder.path().join("file"), folder.path().join("link"));
+    fn file_is_replaced_only_on_commit() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, link) = (dir.path().join("file"), dir.path().join("link"));
         fs::write(&file, "old").unwrap();
         fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
@@ -62,15 +62,19 @@ mod tests {
         out.write_all(b"half").unwrap();
         assert_eq!(fs::read(&file).unwrap(), b"old");
         drop(replaced);
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 2, "the temporary file should have been deleted");
+        assert_eq!(
+            fs::read_dir(&dir).unwrap().count(),
+            2,
+            "the temporary file should have been deleted"
+        );
 
         let (mut out, replaced) = create(&link).unwrap();
         out.write_all(b"new").unwrap();
-        replaced.unwrap().done().unwrap();
+        replaced.unwrap().commit().unwrap();
         assert_eq!(fs::read(&file).unwrap(), b"new");
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
-        assert!(create(folder.path()).is_err(), "a directory should be rejected");
+        assert!(create(dir.path()).is_err(), "a directory should be rejected");
         assert!(create(Path::new("/dev/null")).unwrap().1.is_none());
     }
 }

@@ -12,13 +12,13 @@ use std::{
 
 use backup::Space;
 use clap::Args;
-use client::LastingPair;
+use client::ExpiringPair;
 use encoding_rs::Encoding;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use runtime::{Clock as _, real::RealClock};
 use types::{ApiMode, Bytes, Code, limits};
 
-use super::{TextArgs, TextFormat, at, csv, json, space};
+use super::{TextArgs, TextFormat, csv, json, open_error, space};
 use crate::cli::{
     CliError, Global,
     data::block_on,
@@ -40,15 +40,20 @@ const BATCH_BYTES: usize = 4 << 20;
 /// The name of the optional column or field with a key's expiry time.
 pub(super) const EXPIRE_AT_MS: &str = "expire_at_ms";
 
-pub(super) const NOT_UTF8: &str = "invalid UTF-8; save the file as UTF-8, or specify its encoding, such as --encoding windows-1252";
+pub(super) const NOT_UTF8: &str = "invalid UTF-8; save the file as UTF-8, or specify its encoding, such as --encoding \
+     windows-1252";
 
 /// Arguments for `tinykv import`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv import users.csv\n  \
-    tinykv import --literal paths.csv\n  \
-    tinykv scan -o json | tinykv import -e 10.0.0.9:2379\n\n\
-    JSON input is a sequence or an array of objects with the fields `key` and `value`, or `key_hex` and `value_hex` in the form 0x…. CSV input has a header row with the columns `key` and `value`, in any order. The delimiter can be a comma, semicolon, tab or vertical bar, and cells may contain escapes such as \\n and \\x00. Both formats accept an optional expiry time `expire_at_ms`, in Unix milliseconds. Existing keys are overwritten.")]
+#[command(
+    after_long_help = "Examples:\n  tinykv import users.csv\n  tinykv import --literal paths.csv\n  tinykv scan -o \
+     json | tinykv import -e 10.0.0.9:2379\n\n\
+     JSON input is a sequence or an array of objects with the fields `key` and `value`, or \
+     `key_hex` and `value_hex` in the form 0x…. CSV input has a header row with the columns `key` \
+     and `value`, in any order. The delimiter can be a comma, semicolon, tab or vertical bar, and \
+     cells may contain escapes such as \\n and \\x00. Both formats accept an optional expiry time \
+     `expire_at_ms`, in Unix milliseconds. Existing keys are overwritten."
+)]
 pub(in crate::cli) struct ImportArgs {
     #[command(flatten)]
     text: TextArgs,
@@ -71,7 +76,7 @@ fn parse_encoding(label: &str) -> Result<&'static Encoding, &'static str> {
 pub(super) trait Records {
     /// Returns the next pair and the line on which it starts. The caller must stop at the first
     /// error.
-    fn next(&mut self, warnings: &mut Warnings) -> Result<Option<(u64, LastingPair)>, BadRecord>;
+    fn next(&mut self, warnings: &mut Warnings) -> Result<Option<(u64, ExpiringPair)>, BadRecord>;
 }
 
 /// A record that cannot be imported.
@@ -109,7 +114,7 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
     let (name, input): (String, Box<dyn Read>) = match args.text.file() {
         Some(path) => (
             path.display().to_string(),
-            Box::new(File::open(path).map_err(|error| at(path, &error))?),
+            Box::new(File::open(path).map_err(|error| open_error(path, &error))?),
         ),
         None => ("standard input".to_owned(), Box::new(io::stdin().lock())),
     };
@@ -143,8 +148,14 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
     }
     imported?.map_err(|BadRecord { line, reason, code }| {
         CliError::new(code, format!("{name}:{line}: {reason}"))
-            .with_cause(format!("The import stopped at this line, and wrote {} before it.", count(written, "key")))
-            .with_remedy("correct the input and rerun the command; keys that were already imported are overwritten")
+            .with_cause(format!(
+                "The import stopped at this line, and wrote {} before it.",
+                count(written, "key")
+            ))
+            .with_remedy(
+                "correct the input and rerun the command; keys that were already imported are \
+                 overwritten",
+            )
     })?;
     Ok(writeln!(io::stdout().lock(), "{} imported", count(written, "key"))?)
 }
@@ -207,7 +218,8 @@ pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
         Ok(ms) => Ok(Some(ms)),
         Err(_) if text.is_empty() => Ok(None),
         Err(_) if text.to_ascii_uppercase().contains("E+") => Err(format!(
-            "{EXPIRE_AT_MS} was rounded to {}; format the column as a whole number and save it again",
+            "{EXPIRE_AT_MS} was rounded to {}; format the column as a whole number and save it \
+             again",
             excerpt(text)
         )),
         Err(_) => {
@@ -233,9 +245,9 @@ struct Limits {
 }
 
 impl Limits {
-    fn check(self, line: u64, pair: &LastingPair) -> Result<(), BadRecord> {
-        let too_long = |what: &str, bytes: usize, max: usize| {
-            format!("the {what} is {bytes} bytes long, which exceeds the limit of {max}")
+    fn check(self, line: u64, pair: &ExpiringPair) -> Result<(), BadRecord> {
+        let too_long = |part: &str, bytes: usize, max: usize| {
+            format!("the {part} is {bytes} bytes long, which exceeds the limit of {max}")
         };
         // The keyspace prefix counts towards the limit.
         let key_max = limits::KEY_BYTES_MAX - if self.api == ApiMode::V2 { 4 } else { 0 };
@@ -263,7 +275,7 @@ impl Limits {
 /// Reads records until the batch is full or the input ends. If a key occurs more than once, the
 /// last value wins.
 fn fill(
-    batch: &mut BTreeMap<Bytes, LastingPair>,
+    batch: &mut BTreeMap<Bytes, ExpiringPair>,
     records: &mut dyn Records,
     limits: Limits,
     warnings: &mut Warnings,
@@ -292,7 +304,7 @@ pub(super) mod tests {
     pub(in super::super) fn read(
         text: &[u8],
         options: csv::Options,
-    ) -> (Vec<LastingPair>, Warnings, Option<BadRecord>) {
+    ) -> (Vec<ExpiringPair>, Warnings, Option<BadRecord>) {
         let (mut pairs, mut warnings) = (Vec::new(), Warnings::default());
         let read = open(text, None, None, options, &mut warnings).and_then(|mut records| {
             while let Some((_, pair)) = records.next(&mut warnings)? {
@@ -303,24 +315,25 @@ pub(super) mod tests {
         (pairs, warnings, read.err())
     }
 
-    pub(in super::super) fn pair(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> LastingPair {
+    pub(in super::super) fn pair(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> ExpiringPair {
         let (key, value) = (key.as_ref().to_vec().into(), value.as_ref().to_vec().into());
-        LastingPair { key, value, expire_at_ms: None }
+        ExpiringPair { key, value, expire_at_ms: None }
     }
 
     /// Asserts that each input fails on the given line, with a reason that contains the given
     /// substring.
     pub(in super::super) fn assert_rejected(cases: &[(&[u8], u64, &str)]) {
-        for (text, line, words) in cases {
+        for (text, line, expected) in cases {
             let shown = escape(text);
-            let bad =
-                read(text, csv::Options::default()).2.unwrap_or_else(|| panic!("invalid input was accepted: {shown}"));
-            assert!(bad.line == *line && bad.reason.contains(words), "{shown}: {bad:?}");
+            let bad = read(text, csv::Options::default())
+                .2
+                .unwrap_or_else(|| panic!("invalid input was accepted: {shown}"));
+            assert!(bad.line == *line && bad.reason.contains(expected), "{shown}: {bad:?}");
         }
     }
 
     #[test]
-    fn a_byte_order_mark_selects_the_encoding() {
+    fn byte_order_mark_selects_encoding() {
         for text in
             ["\u{feff}key\tvalue\r\nZoë\t1\r\n", "\u{feff}[{\"key\":\"Zoë\",\"value\":\"1\"}]"]
         {
@@ -334,7 +347,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn other_encodings_and_file_types_are_named() {
+    fn errors_identify_other_encodings_and_file_types() {
         let legacy = b"key,value\na,1\nZo\xeb,1\n";
         assert_rejected(&[
             (legacy, 3, "--encoding"),

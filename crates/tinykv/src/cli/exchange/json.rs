@@ -6,7 +6,7 @@ use std::{
     io::{self, BufRead, Write},
 };
 
-use client::LastingPair;
+use client::ExpiringPair;
 use serde_json::{Map, Value, value::RawValue};
 use types::{Bytes, typed};
 
@@ -18,7 +18,7 @@ use crate::cli::output::json_bytes;
 const KEY: &str = "key";
 const VALUE: &str = "value";
 
-pub(super) fn write(out: &mut impl Write, pair: &LastingPair) -> io::Result<()> {
+pub(super) fn write(out: &mut impl Write, pair: &ExpiringPair) -> io::Result<()> {
     let mut object = Map::new();
     json_bytes(&mut object, KEY, &pair.key);
     json_bytes(&mut object, VALUE, &pair.value);
@@ -107,7 +107,7 @@ impl<R: BufRead> Objects<R> {
 }
 
 impl<R: BufRead> Records for Objects<R> {
-    fn next(&mut self, warnings: &mut Warnings) -> Result<Option<(u64, LastingPair)>, BadRecord> {
+    fn next(&mut self, warnings: &mut Warnings) -> Result<Option<(u64, ExpiringPair)>, BadRecord> {
         if !self.seek()? {
             return Ok(None);
         }
@@ -131,7 +131,7 @@ impl<R: BufRead> Records for Objects<R> {
 fn parse(
     fields: BTreeMap<String, &RawValue>,
     mut ignore: impl FnMut(&str),
-) -> Result<LastingPair, String> {
+) -> Result<ExpiringPair, String> {
     let (mut key, mut value, mut expire_at_ms) = (None, None, None);
     let mut unknown = Vec::new();
     for (field, json) in &fields {
@@ -168,7 +168,7 @@ fn parse(
     };
     let (key, value) = (key.ok_or_else(|| missing(KEY))?, value.ok_or_else(|| missing(VALUE))?);
     unknown.into_iter().for_each(&mut ignore);
-    Ok(LastingPair { key, value, expire_at_ms })
+    Ok(ExpiringPair { key, value, expire_at_ms })
 }
 
 /// Returns the content of a JSON string, or the literal text of a number or boolean.
@@ -193,8 +193,8 @@ mod tests {
     };
 
     #[test]
-    fn what_is_written_is_read_again() {
-        let expiring = LastingPair { expire_at_ms: Some(7), ..pair(b"\xff\0", "") };
+    fn json_round_trips() {
+        let expiring = ExpiringPair { expire_at_ms: Some(7), ..pair(b"\xff\0", "") };
         let pairs = [pair("a}", "{\\"), expiring, pair("\"\n", b"\xfe")];
         let mut text = Vec::new();
         pairs.iter().for_each(|pair| write(&mut text, pair).unwrap());
@@ -203,11 +203,13 @@ mod tests {
     }
 
     #[test]
-    fn every_layout_gives_the_same_pairs() {
+    fn accepts_arrays_and_pretty_printed_objects() {
         for (text, warnings) in [
             (r#"[{"key":"1","value":"2.50"},{"key":"b","value":"true"}]"#, 0),
             (
-                "[\r\n {\r\n  \"key\": 1,\r\n  \"value\": 2.50\r\n },\r\n {\"value\": true, \"key\": \"b\"}\r\n]\r\n",
+                "[\r\n {\r\n  \"key\": 1,\r\n  \"value\": 2.50\r\n },\r\n {\"value\": true, \
+                 \"key\": \"b\"}\r\n\
+                 ]\r\n",
                 0,
             ),
             (r#"{"Key":"1","Value":"2.50","expire_at_ms":null} {"key":"b","value":"true"}"#, 0),
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_not_a_pair_is_rejected_with_its_line() {
+    fn invalid_record_is_rejected_with_line_number() {
         assert_rejected(&[
             (
                 b"{\"key\":\"a\",\n\"value\":\"1\"}\n\n{\"key\":\"b\",\"vlaue\":\"1\"}\n{}\n",

@@ -13,13 +13,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use backup::{Pairs, Space};
+use backup::{PairReader, Space};
 use clap::{Args, ValueEnum};
 use types::{Code, KeyMode, KeyRange};
 
 use super::{
     CliError, Global,
-    data::{self, Key, SpaceArgs, block_on, parse_key},
+    data::{self, Key, ScopeArgs, block_on, parse_key},
     output::count,
 };
 
@@ -28,7 +28,8 @@ pub(super) use import::{ImportArgs, import};
 /// A file format for export and import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum TextFormat {
-    /// One JSON object per line, as `tinykv scan -o json` prints them. Import also reads a JSON array.
+    /// One JSON object per line, as `tinykv scan -o json` prints them. Import also reads a JSON
+    /// array.
     Jsonl,
     /// Comma-separated values with a header row, for spreadsheets.
     Csv,
@@ -46,7 +47,7 @@ struct TextArgs {
     #[arg(long, value_enum)]
     format: Option<TextFormat>,
     #[command(flatten)]
-    space: SpaceArgs,
+    space: ScopeArgs,
 }
 
 impl TextArgs {
@@ -65,10 +66,11 @@ impl TextArgs {
 
 /// Arguments for `tinykv export`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv export users.csv --prefix user/\n  \
-    tinykv export | jq .key\n\n\
-    Transactional data is exported as a consistent snapshot at a single timestamp. Raw data is read one region at a time, so it is not a snapshot.")]
+#[command(
+    after_long_help = "Examples:\n  tinykv export users.csv --prefix user/\n  tinykv export | jq .key\n\n\
+     Transactional data is exported as a consistent snapshot at a single timestamp. Raw data is \
+     read one region at a time, so it is not a snapshot."
+)]
 pub(super) struct ExportArgs {
     #[command(flatten)]
     text: TextArgs,
@@ -77,7 +79,7 @@ pub(super) struct ExportArgs {
     prefix: Option<Key>,
 }
 
-async fn space(client: &client::Client, args: &SpaceArgs) -> Result<Space, CliError> {
+async fn space(client: &client::Client, args: &ScopeArgs) -> Result<Space, CliError> {
     Ok(match args.mode(client).await? {
         KeyMode::Raw => Space::Raw(args.cf),
         KeyMode::Txn => Space::Txn,
@@ -96,11 +98,12 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
     let range = args.prefix.map_or_else(KeyRange::all, |key| data::prefix_range(key.0));
     block_on(async {
         let client = text.space.connect(global).await?;
-        let mut pairs = Pairs::new(&client, space(&client, &text.space).await?, range).await?;
-        let (out, replaced): (Box<dyn Write>, _) = match text.file() {
+        let mut pairs = PairReader::new(&client, space(&client, &text.space).await?, range).await?;
+        let (out, pending): (Box<dyn Write>, _) = match text.file() {
             Some(path) => {
-                let (file, replaced) = file::create(path).map_err(|error| at(path, &error))?;
-                (Box::new(file), replaced)
+                let (file, pending) =
+                    file::create(path).map_err(|error| open_error(path, &error))?;
+                (Box::new(file), pending)
             }
             None => (Box::new(io::stdout().lock()), None),
         };
@@ -123,8 +126,8 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
             Sink::Csv(out) => out.flush()?,
         }
         drop(out);
-        if let Some(replaced) = replaced {
-            replaced.done()?;
+        if let Some(pending) = pending {
+            pending.commit()?;
         }
         if text.file().is_some() {
             writeln!(io::stdout().lock(), "{} written", count(written, "key"))?;
@@ -133,7 +136,7 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
     })
 }
 
-fn at(path: &Path, error: &io::Error) -> CliError {
+fn open_error(path: &Path, error: &io::Error) -> CliError {
     CliError::new(Code::InvalidRequest, format!("{}: {error}", path.display()))
         .with_cause("The file could not be opened.")
         .with_remedy("check the file's path and permissions")

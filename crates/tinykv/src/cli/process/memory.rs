@@ -10,7 +10,7 @@ use rustix::thread::disable_transparent_huge_pages;
 use server::{config::ByteSize, resident_bytes};
 
 /// With a limit below this size, the process is always treated as being under memory pressure.
-const SMALL: ByteSize = ByteSize::mib(512);
+const SMALL_LIMIT: ByteSize = ByteSize::mib(512);
 
 /// The interval between checks of the resident set size.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -19,36 +19,37 @@ static ALLOCATOR: OnceLock<fn(bool)> = OnceLock::new();
 
 /// Registers the hook that tells the allocator when memory pressure starts (`true`) and ends
 /// (`false`). Only the first call has an effect.
-pub fn when_memory_is_short(tell: fn(bool)) {
-    ALLOCATOR.get_or_init(|| tell);
+pub fn set_memory_pressure_hook(hook: fn(bool)) {
+    ALLOCATOR.get_or_init(|| hook);
 }
 
 /// Monitors the process's resident set size against `limit`, and calls the hook whenever memory
 /// pressure starts or ends. Never returns.
 pub(super) async fn watch(limit: ByteSize) -> Infallible {
     server::limit_resident(limit);
-    let Some(tell) = ALLOCATOR.get() else { return std::future::pending().await };
-    if limit < SMALL {
+    let Some(hook) = ALLOCATOR.get() else { return std::future::pending().await };
+    if limit < SMALL_LIMIT {
         // A huge page cannot be returned to the OS while any part of it is in use. Ignore the error
         // on systems that do not support this call.
         let _ = disable_transparent_huge_pages(true);
     }
     let mut ticks = tokio::time::interval(INTERVAL);
-    let mut was_short = false;
+    let mut was_under_pressure = false;
     loop {
         ticks.tick().await;
-        let is_short = resident_bytes().is_some_and(|taken| is_short(limit, taken));
-        if is_short != was_short {
-            tell(is_short);
-            was_short = is_short;
+        let under_pressure =
+            resident_bytes().is_some_and(|resident| is_under_pressure(limit, resident));
+        if under_pressure != was_under_pressure {
+            hook(under_pressure);
+            was_under_pressure = under_pressure;
         }
     }
 }
 
 /// Returns whether the process is under memory pressure. The threshold is 75% of the limit, which
 /// leaves headroom for allocations until the next check.
-fn is_short(limit: ByteSize, taken: u64) -> bool {
-    limit < SMALL || limit.0 / 4 * 3 < taken
+fn is_under_pressure(limit: ByteSize, resident: u64) -> bool {
+    limit < SMALL_LIMIT || limit.0 / 4 * 3 < resident
 }
 
 #[cfg(test)]
@@ -56,9 +57,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_short_before_the_limit_is_reached() {
+    fn memory_pressure_starts_below_limit() {
         let limit = ByteSize::mib(1024);
-        assert!(!is_short(limit, 768 << 20) && is_short(limit, 769 << 20));
-        assert!(is_short(ByteSize::mib(256), 0));
+        assert!(!is_under_pressure(limit, 768 << 20) && is_under_pressure(limit, 769 << 20));
+        assert!(is_under_pressure(ByteSize::mib(256), 0));
     }
 }

@@ -23,7 +23,7 @@ fn launch(config: Config) -> Launch {
         roles: Roles::ALL,
         ready_file: None,
         print_ready: false,
-        watched: true,
+        interactive: true,
         color: false,
         flags: FlagNames {
             scheduler_addr: "--scheduler-addr",
@@ -34,7 +34,7 @@ fn launch(config: Config) -> Launch {
 }
 
 #[test]
-fn the_ready_file_has_the_addresses_that_others_dial() {
+fn ready_file_contains_advertised_addresses() {
     let mut config = Config::default();
     let json: serde_json::Value =
         serde_json::from_str(&Addresses::new(&config, &ready(true, true)).to_json()).unwrap();
@@ -45,31 +45,35 @@ fn the_ready_file_has_the_addresses_that_others_dial() {
     assert_eq!(json["status"], serde_json::json!(["127.0.0.1:20180"]));
 
     config.scheduler.endpoints = vec!["10.0.0.1:2379".to_owned(), "10.0.0.2:2379".to_owned()];
-    let alone: serde_json::Value =
+    let store_only: serde_json::Value =
         serde_json::from_str(&Addresses::new(&config, &ready(false, true)).to_json()).unwrap();
-    assert_eq!(alone["scheduler"], "10.0.0.1:2379");
-    assert_eq!(alone["schedulers"].as_array().unwrap().len(), 2);
+    assert_eq!(store_only["scheduler"], "10.0.0.1:2379");
+    assert_eq!(store_only["schedulers"].as_array().unwrap().len(), 2);
     let scheduler = Addresses::new(&config, &ready(true, false));
     assert!(scheduler.stores.is_empty() && scheduler.status.is_empty());
 }
 
 #[test]
-fn the_ready_file_appears_whole_and_a_stale_one_goes() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("ready.json");
+fn ready_file_is_written_atomically_and_removed_when_stale() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("ready.json");
     remove_stale(&path).unwrap();
     write_ready_file(&path, "{}\n").unwrap();
     assert_eq!(std::fs::read_to_string(&path).unwrap(), "{}\n");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file should remain");
+    assert_eq!(
+        std::fs::read_dir(dir.path()).unwrap().count(),
+        1,
+        "no temporary file should remain"
+    );
     remove_stale(&path).unwrap();
     assert!(!path.exists());
 
-    let error = write_ready_file(&folder.path().join("missing/ready.json"), "{}").unwrap_err();
+    let error = write_ready_file(&dir.path().join("missing/ready.json"), "{}").unwrap_err();
     assert_eq!(error.exit(), Exit::Config);
 }
 
 #[test]
-fn the_banner_says_where_to_connect_and_what_to_try() {
+fn banner_shows_addresses_and_example_command() {
     let config = Config::default();
     let addresses = Addresses::new(&config, &ready(true, true));
     let banner = |data, addresses, memory_used| {
@@ -115,25 +119,25 @@ fn the_banner_says_where_to_connect_and_what_to_try() {
 }
 
 #[test]
-fn few_files_are_a_warning_and_too_few_an_error() {
-    let judge = |before, after| {
-        judge_file_limit(before, after).map(|warning| warning.map(|problem| problem.message))
+fn low_file_limit_warns_and_minimum_fails() {
+    let check = |before, after| {
+        check_file_limit(before, after).map(|warning| warning.map(|problem| problem.message))
     };
-    assert_eq!(judge(Some(1024), Some(1_048_576)).unwrap(), None);
-    assert_eq!(judge(Some(1024), None).unwrap(), None);
+    assert_eq!(check(Some(1024), Some(1_048_576)).unwrap(), None);
+    assert_eq!(check(Some(1024), None).unwrap(), None);
     assert_eq!(
-        judge(Some(256), Some(1024)).unwrap().unwrap(),
+        check(Some(256), Some(1024)).unwrap().unwrap(),
         "the open-file limit was raised from 256 to 1024 (the hard limit)"
     );
     assert_eq!(
-        judge(Some(256), Some(256)).unwrap().unwrap(),
+        check(Some(256), Some(256)).unwrap().unwrap(),
         "the open-file limit is 256 (the hard limit)"
     );
-    assert_eq!(judge(Some(255), Some(255)).unwrap_err().code(), Some(Code::LowFileLimit));
+    assert_eq!(check(Some(255), Some(255)).unwrap_err().code(), Some(Code::LowFileLimit));
 }
 
 #[test]
-fn a_taken_port_says_who_has_it_and_which_flag_moves_ours() {
+fn port_in_use_error_names_owner_and_flag() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap().to_string();
     let mut config = Config::default();
@@ -150,22 +154,25 @@ fn a_taken_port_says_who_has_it_and_which_flag_moves_ours() {
     )));
     assert!(text.contains("--addr 127.0.0.1:0, or run tinykv status"), "{text}");
 
-    assert!(names("cannot listen on 127.0.0.1:2379: taken", "127.0.0.1:2379"));
-    assert!(!names("cannot listen on 127.0.0.1:23790: taken", "127.0.0.1:2379"));
-    assert!(!names("anything", ""));
+    assert!(mentions_address("cannot listen on 127.0.0.1:2379: taken", "127.0.0.1:2379"));
+    assert!(!mentions_address("cannot listen on 127.0.0.1:23790: taken", "127.0.0.1:2379"));
+    assert!(!mentions_address("anything", ""));
 }
 
 #[test]
-fn people_are_spoken_to_only_where_no_program_reads() {
-    let talks = |change: fn(&mut Launch)| {
+fn messages_never_mix_with_structured_logs() {
+    let output_mode = |change: fn(&mut Launch)| {
         let mut launch = launch(Config::default());
         change(&mut launch);
-        (launch.talks(), launch.is_log_watched())
+        (launch.prints_messages(), launch.logs_to_console())
     };
-    assert_eq!(talks(|_| ()), (true, true));
-    assert_eq!(talks(|launch| launch.watched = false), (false, false));
-    assert_eq!(talks(|launch| launch.loaded.config.log.format = LogFormat::Json), (false, false));
-    let to_file = talks(|launch| {
+    assert_eq!(output_mode(|_| ()), (true, true));
+    assert_eq!(output_mode(|launch| launch.interactive = false), (false, false));
+    assert_eq!(
+        output_mode(|launch| launch.loaded.config.log.format = LogFormat::Json),
+        (false, false)
+    );
+    let to_file = output_mode(|launch| {
         launch.loaded.config.log.format = LogFormat::Json;
         launch.loaded.config.log.file = PathBuf::from("tinykv.log");
     });

@@ -15,9 +15,9 @@ fn without_quorum<'a>(
 ) -> impl Iterator<Item = (Vec<StoreId>, bool)> + 'a {
     regions.iter().filter_map(|info| {
         let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
-        let (living, gone): (Vec<_>, Vec<_>) =
+        let (live, missing): (Vec<_>, Vec<_>) =
             voters.map(|peer| peer.store_id).partition(|store| present.contains(store));
-        (!gone.is_empty() && living.len() <= gone.len()).then_some((gone, living.is_empty()))
+        (!missing.is_empty() && live.len() <= missing.len()).then_some((missing, live.is_empty()))
     })
 }
 
@@ -26,23 +26,23 @@ pub(in super::super) fn needed_stores(
     regions: &[RegionInfo],
     present: &BTreeSet<StoreId>,
 ) -> BTreeSet<StoreId> {
-    without_quorum(regions, present).flat_map(|(gone, _)| gone).collect()
+    without_quorum(regions, present).flat_map(|(missing, _)| missing).collect()
 }
 
 /// Returns recovery advice for the regions that have no quorum on the stores in `present`, or
 /// `None` if there are no such regions.
-pub(in super::super) fn lost_majorities(
+pub(in super::super) fn quorum_loss_advice(
     regions: &[RegionInfo],
     present: &BTreeSet<StoreId>,
 ) -> Option<String> {
     let lost = without_quorum(regions, present).count();
     let empty = without_quorum(regions, present).filter(|(_, is_empty)| *is_empty).count();
-    let regions_are = count(lost, "region");
-    let what = match (lost, empty) {
+    let affected = count(lost, "region");
+    let summary = match (lost, empty) {
         (0, _) => return None,
-        (_, 0) => format!("{regions_are} without a quorum"),
-        _ if lost == empty => format!("{regions_are} without a quorum, and with no replica left"),
-        _ => format!("{regions_are} without a quorum, {empty} with no replica left"),
+        (_, 0) => format!("{affected} without a quorum"),
+        _ if lost == empty => format!("{affected} without a quorum, and with no replica left"),
+        _ => format!("{affected} without a quorum, {empty} with no replica left"),
     };
     let names: Vec<String> =
         needed_stores(regions, present).iter().map(ToString::to_string).collect();
@@ -50,7 +50,8 @@ pub(in super::super) fn lost_majorities(
     // Recovery needs at least one store to recreate the regions on.
     let first = if present.is_empty() { "start a new store, then run " } else { "run " };
     Some(format!(
-        "{what}: start store {} {again}; only if that is impossible, {first}tinykv recover regions --without-store {}",
+        "{summary}: start store {} {again}; only if that is impossible, {first}tinykv recover \
+         regions --without-store {}",
         names.join(" or "),
         names.join(",")
     ))
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_regions_that_can_decide_nothing_are_spoken_of() {
+    fn advice_covers_only_regions_without_quorum() {
         let region = |stores: &[u64]| {
             let peer =
                 |id: &u64| Peer { id: PeerId(*id), store_id: StoreId(*id), ..Peer::default() };
@@ -73,17 +74,20 @@ mod tests {
         };
         let regions = [region(&[1, 2, 3]), region(&[1, 4, 5])];
         let present = |ids: &[u64]| ids.iter().copied().map(StoreId).collect();
-        assert_eq!(lost_majorities(&regions, &present(&[1, 3, 4, 5])), None);
-        let said = lost_majorities(&regions, &present(&[])).unwrap();
+        assert_eq!(quorum_loss_advice(&regions, &present(&[1, 3, 4, 5])), None);
+        let message = quorum_loss_advice(&regions, &present(&[])).unwrap();
         let advice = "start a new store, then run tinykv recover regions --without-store 1,2,3,4,5";
-        assert!(said.ends_with(advice), "{said}");
-        let said = lost_majorities(&regions, &present(&[2])).unwrap();
-        assert!(said.starts_with("2 regions without a quorum, 1 with no replica left"), "{said}");
-        let said = lost_majorities(&regions, &present(&[1, 4, 5])).unwrap();
+        assert!(message.ends_with(advice), "{message}");
+        let message = quorum_loss_advice(&regions, &present(&[2])).unwrap();
         assert!(
-            said.starts_with("1 region without a quorum: start store 2 or 3 again"),
-            "{said}"
+            message.starts_with("2 regions without a quorum, 1 with no replica left"),
+            "{message}"
         );
-        assert!(said.ends_with("--without-store 2,3"), "{said}");
+        let message = quorum_loss_advice(&regions, &present(&[1, 4, 5])).unwrap();
+        assert!(
+            message.starts_with("1 region without a quorum: start store 2 or 3 again"),
+            "{message}"
+        );
+        assert!(message.ends_with("--without-store 2,3"), "{message}");
     }
 }

@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 
 use super::{CliError, Global};
 
-pub(super) use hint::{lost_majorities, needed_stores};
+pub(super) use hint::{needed_stores, quorum_loss_advice};
 
 /// Arguments for `tinykv recover`.
 #[derive(Debug, Args)]

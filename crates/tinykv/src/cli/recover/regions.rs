@@ -9,7 +9,7 @@ use std::{
 
 use clap::Args;
 use serde_json::json;
-use server::recovery::{Outlook, RegionsRecovery, Stage};
+use server::recovery::{Assessment, RegionsRecovery, Stage};
 use types::{Code, StoreId};
 
 use super::{
@@ -22,9 +22,10 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments for `tinykv recover regions`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Example:\n  \
-    tinykv recover regions --without-store 2,3\n\n\
-    This is a last resort, because it can lose acknowledged writes. If a store can be restarted or its disk is still readable, start that store instead, which loses nothing. The stores named here are removed permanently, and their data directories can never be used again.")]
+#[command(after_long_help = "Example:\n  tinykv recover regions --without-store 2,3\n\n\
+     This is a last resort, because it can lose acknowledged writes. If a store can be restarted \
+     or its disk is still readable, start that store instead, which loses nothing. The stores \
+     named here are removed permanently, and their data directories can never be used again.")]
 pub(super) struct RegionsArgs {
     /// Comma-separated IDs of the stores that are permanently lost.
     #[arg(long, value_name = "N", value_delimiter = ',', required = true)]
@@ -46,10 +47,14 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
     };
     io::stdout().lock().write_all(plan.as_bytes())?;
     if let Some(alive) = outlook.alive.first() {
-        let message = format!("cannot recover without store {alive}: the store is still responding");
+        let message =
+            format!("cannot recover without store {alive}: the store is still responding");
         return Err(CliError::new(Code::StoreAlive, message));
     }
-    confirm(args.yes, &format!("Permanently remove {} and recover the affected regions?", stores(&without)))?;
+    confirm(
+        args.yes,
+        &format!("Permanently remove {} and recover the affected regions?", stores(&without)),
+    )?;
     // Reconnect, because each `block_on` call has its own runtime and connections do not outlive
     // it.
     let recovery =
@@ -64,13 +69,13 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
 /// Prints the recovery's stages as they appear, skipping the first `before`, until the recovery
 /// finishes. The scheduler continues even if this command exits.
 async fn follow(recovery: &RegionsRecovery, before: usize) -> Result<(), CliError> {
-    let mut said = before;
+    let mut printed = before;
     loop {
         let progress = recovery.progress().await?;
-        for stage in progress.stages.iter().skip(said) {
+        for stage in progress.stages.iter().skip(printed) {
             io::stderr().lock().write_all(stage_text(stage).as_bytes())?;
         }
-        said = progress.stages.len();
+        printed = progress.stages.len();
         if progress.is_over {
             return Ok(());
         }
@@ -88,20 +93,21 @@ fn stage_text(stage: &Stage) -> String {
 }
 
 /// Formats the recovery plan as human-readable text.
-fn to_text(outlook: &Outlook, without: &[StoreId]) -> String {
-    let Outlook { plan, silent, .. } = outlook;
+fn to_text(outlook: &Assessment, without: &[StoreId]) -> String {
+    let Assessment { plan, unreachable: silent, .. } = outlook;
     let mut out = format!(
         "without {}: {} lost quorum, {} lost all replicas, {} unaffected\n",
         stores(without),
-        count(plan.alone.len(), "region"),
+        count(plan.force_leaders.len(), "region"),
         count(plan.empty.len(), "range"),
         count(plan.healthy, "region"),
     );
-    for alone in &plan.alone {
+    for alone in &plan.force_leaders {
         let (region, last) = (&alone.region, alone.last);
         let _ = writeln!(
             out,
-            "region {} {} recovers from store {} at log index {}, term {}; writes that reached only {} are lost",
+            "region {} {} recovers from store {} at log index {}, term {}; writes that reached \
+             only {} are lost",
             region.id,
             range(&region.range),
             alone.store,
@@ -112,8 +118,10 @@ fn to_text(outlook: &Outlook, without: &[StoreId]) -> String {
     }
     for empty in &plan.empty {
         let keys = range(&empty.range);
-        let _ =
-            writeln!(out, "! {keys} has no replica left: all its data is lost, and the range is recreated empty");
+        let _ = writeln!(
+            out,
+            "! {keys} has no replica left: all its data is lost, and the range is recreated empty"
+        );
     }
     for waiting in &plan.waiting {
         let _ = writeln!(
@@ -130,10 +138,10 @@ fn to_text(outlook: &Outlook, without: &[StoreId]) -> String {
 }
 
 /// Formats the recovery plan as a single JSON object.
-fn to_json(outlook: &Outlook) -> String {
-    let Outlook { plan, silent, alive } = outlook;
+fn to_json(outlook: &Assessment) -> String {
+    let Assessment { plan, unreachable: silent, alive } = outlook;
     let ids = |stores: &[StoreId]| stores.iter().map(|id| id.0).collect::<Vec<_>>();
-    let alone = plan.alone.iter().map(|alone| {
+    let alone = plan.force_leaders.iter().map(|alone| {
         json!({
             "region": alone.region.id.0, "keys": range(&alone.region.range), "store": alone.store.0,
             "last_index": alone.last.index, "last_term": alone.last.term, "lost": ids(&alone.lost),

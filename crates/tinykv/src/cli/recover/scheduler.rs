@@ -23,15 +23,17 @@ use super::super::{
 };
 
 /// The scheduler state that cannot be recovered, because stores keep no copy of it.
-const UNKNOWN: &str =
-    "settings changed over HTTP, service safe points, and which stores were decommissioned or removed";
+const UNRECOVERABLE: &str = "settings changed over HTTP, service safe points, and which stores were decommissioned or \
+     removed";
 
 /// Arguments for `tinykv recover scheduler`.
 #[derive(Debug, Args)]
-#[command(after_long_help = "Examples:\n  \
-    tinykv recover scheduler --data sched --stores 10.0.0.1:20160,10.0.0.2:20160,10.0.0.3:20160\n  \
-    tinykv recover scheduler --data tinykv-data        for a stopped node that ran both a scheduler and a store\n\n\
-    Include every store, because the new scheduler gets only the metadata that these stores report. Running stores reconnect automatically if the new scheduler listens on the old scheduler's address.")]
+#[command(after_long_help = "Examples:\n  tinykv recover scheduler --data sched --stores \
+     10.0.0.1:20160,10.0.0.2:20160,10.0.0.3:20160\n  tinykv recover scheduler --data \
+     tinykv-data        for a stopped node that ran both a scheduler and a store\n\n\
+     Include every store, because the new scheduler gets only the metadata that these stores \
+     report. Running stores reconnect automatically if the new scheduler listens on the old \
+     scheduler's address.")]
 pub(super) struct SchedulerArgs {
     /// Data directory for the new scheduler [default: ./tinykv-data]. Any stopped stores in this
     /// directory are read too.
@@ -57,18 +59,23 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
     let (data, replicas) =
         (loaded.config.node.data_dir.clone(), loaded.config.replication.max_replicas);
 
-    let (mut survivors, failures) = block_on(ask(global, &args.stores))?;
+    let (mut survivors, failures) = block_on(query_stores(global, &args.stores))?;
     for dir in std::iter::once(&data).chain(&args.store_data) {
-        for (folder, store) in recovery::stores_in(dir).map_err(failed)? {
+        for (store_dir, store) in recovery::stores_in(dir).map_err(to_cli_error)? {
             if survivors.iter().all(|survivor| survivor.inventory.store_id != store) {
-                survivors.push(recovery::read_store(&folder).map_err(still_runs)?);
+                survivors.push(recovery::read_store(&store_dir).map_err(read_store_error)?);
             }
         }
     }
     let rebuilt = recovery::rebuild(&survivors).map_err(|error| {
         let error = CliError::new(Code::SchedulerLost, error.to_string())
-            .with_cause("The scheduler can be rebuilt only from metadata reported by stores that all belong to the same cluster.")
-            .with_remedy("list all stores of the cluster, and no others, with --stores HOST:PORT,HOST:PORT");
+            .with_cause(
+                "The scheduler can be rebuilt only from metadata reported by stores that all \
+                 belong to the same cluster.",
+            )
+            .with_remedy(
+                "list all stores of the cluster, and no others, with --stores HOST:PORT,HOST:PORT",
+            );
         failures.iter().cloned().fold(error, CliError::and)
     })?;
     let plan = match global.output {
@@ -80,43 +87,46 @@ pub(super) fn run(global: &Global, args: SchedulerArgs) -> Result<(), CliError> 
         let text = failure.to_text(global.color.stderr());
         io::stderr().lock().write_all(text.as_bytes())?;
     }
-    confirm(args.yes, &format!("Write the recovered scheduler state to {}/scheduler?", data.display()))?;
-    recovery::write_scheduler(&data, rebuilt, replicas).map_err(failed)?;
+    confirm(
+        args.yes,
+        &format!("Write the recovered scheduler state to {}/scheduler?", data.display()),
+    )?;
+    recovery::write_scheduler(&data, rebuilt, replicas).map_err(to_cli_error)?;
     let data = data.display();
     writeln!(
         io::stderr().lock(),
-        "{data}/scheduler is ready. Start it on the old scheduler's address: tinykv start --roles scheduler --data {data}"
+        "{data}/scheduler is ready. Start it on the old scheduler's address: tinykv start --roles \
+         scheduler --data {data}"
     )?;
     Ok(())
 }
 
 /// Fetches metadata from the stores at `addresses`. Returns the responses, and an error for each
 /// store that did not respond.
-async fn ask(
+async fn query_stores(
     global: &Global,
     addresses: &[String],
 ) -> Result<(Vec<Survivor>, Vec<CliError>), CliError> {
     let (mut survivors, mut failures) = (Vec::new(), Vec::new());
     let security = config::security(global)?;
     for address in addresses {
-        match recovery::ask_store(address, None, global.timeout, &security).await {
+        match recovery::fetch_inventory(address, None, global.timeout, &security).await {
             Ok(survivor) => survivors.push(survivor),
-            Err(error) => failures.push(failed(error)),
+            Err(error) => failures.push(to_cli_error(error)),
         }
     }
     Ok((survivors, failures))
 }
 
-fn failed(error: StartError) -> CliError {
+fn to_cli_error(error: StartError) -> CliError {
     CliError::new(error.code(), error.to_string()).with_remedy(error.remedy())
 }
 
-fn still_runs(error: StartError) -> CliError {
+fn read_store_error(error: StartError) -> CliError {
     match error.code() {
-        Code::DataDirLocked => {
-            failed(error).with_remedy("the store is running; pass its address with --stores HOST:PORT")
-        }
-        _ => failed(error),
+        Code::DataDirLocked => to_cli_error(error)
+            .with_remedy("the store is running; pass its address with --stores HOST:PORT"),
+        _ => to_cli_error(error),
     }
 }
 
@@ -135,7 +145,7 @@ fn to_text(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
         count(rebuilt.regions.len(), "region"),
     );
     let columns = [("STORE", Align::Left), ("REGIONS", Align::Right), ("ADDRESS", Align::Left)];
-    let held = |id: StoreId| {
+    let region_count = |id: StoreId| {
         let regions = rebuilt.regions.iter().filter(|region| region.peer_on(id).is_some());
         regions.count().to_string()
     };
@@ -144,30 +154,32 @@ fn to_text(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
             "" => "unknown until the store starts",
             address => address,
         };
-        vec![store.id.to_string(), held(store.id), address.to_owned()]
+        vec![store.id.to_string(), region_count(store.id), address.to_owned()]
     });
-    let missing = rebuilt
-        .missing
-        .iter()
-        .map(|id| vec![id.to_string(), held(*id), "not queried, or did not respond".to_owned()]);
+    let missing = rebuilt.missing.iter().map(|id| {
+        vec![id.to_string(), region_count(*id), "not queried, or did not respond".to_owned()]
+    });
     out += &table(&columns, known.chain(missing));
     for hole in &rebuilt.holes {
         out += &format!("! no queried store has the key range {}\n", range(hole));
     }
-    out += &format!("! cannot be recovered from the {}: {UNKNOWN}\n", count(survivors.len(), "store"));
+    out += &format!(
+        "! cannot be recovered from the {}: {UNRECOVERABLE}\n",
+        count(survivors.len(), "store")
+    );
     out
 }
 
 /// Formats the recovery plan as a single JSON object.
 fn to_json(rebuilt: &Rebuilt, survivors: &[Survivor]) -> String {
-    let asked: Vec<_> = survivors.iter().map(|survivor| survivor.inventory.store_id.0).collect();
+    let queried: Vec<_> = survivors.iter().map(|survivor| survivor.inventory.store_id.0).collect();
     let missing: Vec<_> = rebuilt.missing.iter().map(|id| id.0).collect();
     let holes: Vec<_> = rebuilt.holes.iter().map(range).collect();
     let plan = json!({
         "cluster_id": rebuilt.cluster_id.0,
         "api_mode": rebuilt.api_mode.name(),
         "key_mode": rebuilt.seen.key_mode.map(KeyMode::name),
-        "stores": asked,
+        "stores": queried,
         "missing_stores": missing,
         "regions": rebuilt.regions.len(),
         "holes": holes,

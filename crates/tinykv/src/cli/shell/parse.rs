@@ -117,7 +117,11 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
         "begin" => Command::Begin(match words.bare().as_deref() {
             None | Some("optimistic") => Locking::Optimistic,
             Some("pessimistic") => Locking::Pessimistic,
-            Some(other) => return Err(format!("invalid argument \"{other}\": begin takes optimistic or pessimistic")),
+            Some(other) => {
+                return Err(format!(
+                    "invalid argument \"{other}\": begin takes optimistic or pessimistic"
+                ));
+            }
         }),
         "commit" => Command::Commit,
         "rollback" => Command::Rollback,
@@ -129,7 +133,9 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
             None => None,
             Some("on") => Some(true),
             Some("off") => Some(false),
-            Some(other) => return Err(format!("invalid argument \"{other}\": \\time takes on or off")),
+            Some(other) => {
+                return Err(format!("invalid argument \"{other}\": \\time takes on or off"));
+            }
         }),
         "\\out" => Command::Out(match words.bare().as_deref() {
             Some("table") => Format::Table,
@@ -143,7 +149,9 @@ pub(super) fn parse(line: &str) -> Result<Option<Command>, String> {
     };
     match words.0.front() {
         None => Ok(Some(command)),
-        Some(_) => Err(format!("too many arguments for {first}; quote any argument that contains spaces: '…'")),
+        Some(_) => Err(format!(
+            "too many arguments for {first}; quote any argument that contains spaces: '…'"
+        )),
     }
 }
 
@@ -154,7 +162,9 @@ fn scan(words: &mut Words) -> Result<Op, String> {
     while !words.0.is_empty() {
         if words.take_option("limit") {
             let number = words.bare().unwrap_or_default();
-            limit = number.parse().map_err(|_| format!("invalid limit \"{number}\": expected a number"))?;
+            limit = number
+                .parse()
+                .map_err(|_| format!("invalid limit \"{number}\": expected a number"))?;
         } else if words.take_option("prefix") {
             prefix = Some(words.key("prefix KEY")?);
         } else if words.take_option("reverse") {
@@ -314,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn words_quotes_and_escapes() {
+    fn parses_quotes_and_escapes() {
         assert_eq!(put("put a b"), ("a".into(), "b".into()));
         assert_eq!(put("  PUT   a\t b  "), ("a".into(), "b".into()));
         assert_eq!(
@@ -339,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_is_read() {
+    fn parses_every_command() {
         let key = |key: &'static str| Bytes::from(key);
         assert_eq!(data("get a"), Op::Get { key: key("a"), bare: false });
         assert_eq!(data("del a"), Op::Delete { key: key("a") });
@@ -362,13 +372,16 @@ mod tests {
         for word in WORDS {
             let tried =
                 ["", " a", " a b", " a b c", " json"].map(|rest| parse(&format!("{word}{rest}")));
-            assert!(tried.iter().any(Result::is_ok), "{word} is offered for completion but does not parse");
+            assert!(
+                tried.iter().any(Result::is_ok),
+                "{word} is offered for completion but does not parse"
+            );
             assert!(HELP.contains(word), "{word} is missing from the help text");
         }
     }
 
     #[test]
-    fn scans_have_options_in_any_order() {
+    fn scan_accepts_options_in_any_order() {
         let op = |start, end, limit, direction, keys_only| Op::Scan {
             range: KeyRange::new(start, end),
             limit: Some(limit),
@@ -389,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_explained() {
+    fn syntax_errors_have_helpful_messages() {
         let lines = [
             "get",
             "get a b",
@@ -411,9 +424,9 @@ mod tests {
             "frobnicate",
             "\"get\" a",
         ];
-        let said: Vec<String> =
+        let messages: Vec<String> =
             lines.iter().map(|line| format!("{line:24} {}", parse(line).unwrap_err())).collect();
-        insta::assert_snapshot!(said.join("\n"), @r#"
+        insta::assert_snapshot!(messages.join("\n"), @r#"
         get                      a key is missing: get KEY
         get a b                  too many words for get; a word with blanks is quoted: '…'
         put a                    a value is missing: put KEY VALUE [ttl 10s]

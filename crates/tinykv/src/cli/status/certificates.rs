@@ -30,7 +30,7 @@ pub(in super::super) struct Warning {
 
 /// A certificate entry in the JSON output of `tinykv status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Listed {
+pub(super) struct CertificateEntry {
     kind: &'static str,
     name: String,
     expires_ms: u64,
@@ -65,8 +65,8 @@ impl Reports {
         found
     }
 
-    pub(super) fn listed(&self) -> Vec<Listed> {
-        let listed = |(certificate, holders): (&Certificate, Vec<&str>)| Listed {
+    pub(super) fn listed(&self) -> Vec<CertificateEntry> {
+        let listed = |(certificate, holders): (&Certificate, Vec<&str>)| CertificateEntry {
             kind: certificate.kind.label(),
             name: certificate.name.clone(),
             expires_ms: certificate.not_after.as_secs().saturating_mul(1000),
@@ -94,7 +94,7 @@ impl Reports {
                     found: format!(
                         "{}, reported by {}",
                         certificate.describe(now),
-                        named(&holders)
+                        join_names(&holders)
                     ),
                     remedy: Some(certificate.remedy()),
                 });
@@ -110,7 +110,7 @@ impl Reports {
         // connects to another node.
         warnings.extend(defects.into_iter().map(|(defect, holders)| Warning {
             is_critical: false,
-            found: format!("{}: {defect}", named(&holders)),
+            found: format!("{}: {defect}", join_names(&holders)),
             remedy: None,
         }));
         warnings
@@ -129,9 +129,12 @@ impl Reports {
             is_critical: false,
             found: format!(
                 "roles are not enforced on {}, so every certificate has full access",
-                named(&open)
+                join_names(&open)
             ),
-            remedy: Some("set security.roles-path to the roles.toml that `tinykv cert issue` writes, and restart"),
+            remedy: Some(
+                "set security.roles-path to the roles.toml that `tinykv cert issue` writes, and \
+                 restart",
+            ),
         })
     }
 }
@@ -145,7 +148,7 @@ impl Warning {
     }
 }
 
-fn named(holders: &[&str]) -> String {
+fn join_names(holders: &[&str]) -> String {
     match holders.split_at(holders.len().min(NAMED_MAX)) {
         (named, []) => named.join(", "),
         (named, more) => format!("{} and {} more", named.join(", "), more.len()),

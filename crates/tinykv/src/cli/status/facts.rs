@@ -25,7 +25,7 @@ use super::{
 const REGIONS_PAGE: usize = 1024;
 
 /// A store counts as disconnected once it has missed three heartbeats, which are sent every 10 s.
-const SILENT_AFTER_MS: u64 = 30_000;
+const DISCONNECTED_AFTER_MS: u64 = 30_000;
 
 /// A snapshot of the cluster's state, as input for the health evaluation.
 #[derive(Clone, Debug)]
@@ -36,9 +36,9 @@ pub(in super::super) struct Facts {
     /// The IDs of the scheduler members that do not vote.
     pub(in super::super) learners: Vec<u64>,
     /// The scheduler members that this machine cannot reach, with the reason.
-    pub(in super::super) away: BTreeMap<u64, String>,
+    pub(in super::super) unreachable_members: BTreeMap<u64, String>,
     /// Whether the scheduler returned a timestamp. Transactions block until it does.
-    pub(in super::super) gives_timestamps: bool,
+    pub(in super::super) tso_available: bool,
     /// The current time according to the TSO, whose clock also stamps heartbeats. Falls back to the
     /// local clock if the TSO is unavailable.
     pub(in super::super) now_ms: u64,
@@ -48,13 +48,13 @@ pub(in super::super) struct Facts {
     pub(in super::super) levels: Option<FeatureLevels>,
     pub(in super::super) stores: Vec<(StoreInfo, StoreStats)>,
     /// The name and version of the binary that each store runs.
-    pub(in super::super) programs: BTreeMap<StoreId, String>,
+    pub(in super::super) binaries: BTreeMap<StoreId, String>,
     /// The stores that this machine cannot reach, with the reason.
-    pub(in super::super) unreached: BTreeMap<StoreId, String>,
+    pub(in super::super) unreachable_stores: BTreeMap<StoreId, String>,
     /// The stores whose decommission is blocked, with the reason that the scheduler reports.
-    pub(in super::super) obstacles: Vec<(StoreId, String)>,
+    pub(in super::super) removal_blockers: Vec<(StoreId, String)>,
     /// The non-loopback addresses that accept plaintext connections.
-    pub(in super::super) open: Vec<String>,
+    pub(in super::super) plaintext_ports: Vec<String>,
     /// All regions, in key order.
     pub(in super::super) regions: Vec<RegionInfo>,
     /// The scheduler's `schedule.max-store-down-time` setting, or `None` if it could not be
@@ -67,41 +67,46 @@ pub(in super::super) struct Facts {
 
 impl Facts {
     /// Fetches the cluster's state from the scheduler, and probes every store and scheduler member.
-    pub(in super::super) async fn ask(global: &Global, client: &Client) -> Result<Facts, CliError> {
+    pub(in super::super) async fn gather(
+        global: &Global,
+        client: &Client,
+    ) -> Result<Facts, CliError> {
         let state = client.cluster_state().await?;
         let members = client.members().await?;
-        let learners = client.learning_members().await?;
-        let away = client.unreached_members(&members).await;
+        let learners = client.learner_members().await?;
+        let unreachable_members = client.unreachable_members(&members).await;
         // Tolerate a failure here. After a restart, the scheduler may withhold timestamps while it
         // waits for stores that are down.
         let timestamp = client.timestamp().await.ok();
         let now_ms = timestamp.map_or_else(|| RealClock::new().wall_ms(), TimeStamp::physical_ms);
         let replicas = client.max_peer_count().await?;
         let infos = client.stores().await?;
-        let mut unreached = client.unreached(&infos).await;
-        unreached.extend(replaced(&infos));
+        let mut unreachable_stores = client.unreachable_stores(&infos).await;
+        unreachable_stores.extend(replaced(&infos));
         // A single scheduler may advertise an address that this machine cannot reach, so contact it
         // at the configured endpoint.
-        let schedulers = members.iter().filter(|member| !away.contains_key(&member.id));
+        let schedulers =
+            members.iter().filter(|member| !unreachable_members.contains_key(&member.id));
         let schedulers = schedulers.filter_map(|member| {
             let urls =
                 if members.len() == 1 { global.endpoints() } else { member.client_urls.clone() };
             Some((format!("scheduler {}", member.id), urls.into_iter().next()?))
         });
         let reached = infos.iter().filter(|store| {
-            store.state != StoreState::Tombstone && !unreached.contains_key(&store.id)
+            store.state != StoreState::Tombstone && !unreachable_stores.contains_key(&store.id)
         });
         let reached = reached.map(|store| (format!("store {}", store.id), store.address.clone()));
-        let (open, tls, down_after, barriers) = tokio::join!(
-            client.open_doors(&members, &infos),
+        let (plaintext_ports, tls, down_after, barriers) = tokio::join!(
+            client.plaintext_ports(&members, &infos),
             tls_reports(client, reached.chain(schedulers).collect()),
             max_store_down_time(global),
             barriers::list(global, now_ms),
         );
-        let (mut stores, mut obstacles) = (Vec::new(), Vec::new());
+        let (mut stores, mut removal_blockers) = (Vec::new(), Vec::new());
         for store in infos {
             if store.state == StoreState::Offline {
-                obstacles.extend(obstacle(global, store.id).await.map(|why| (store.id, why)));
+                removal_blockers
+                    .extend(removal_blocker(global, store.id).await.map(|why| (store.id, why)));
             }
             let stats = client.store_stats(store.id).await?;
             stores.push((store, stats));
@@ -111,16 +116,16 @@ impl Facts {
             state,
             members,
             learners,
-            away,
-            gives_timestamps: timestamp.is_some(),
+            unreachable_members,
+            tso_available: timestamp.is_some(),
             now_ms,
             replicas,
             levels: client.feature_levels().await.ok(),
             stores,
-            programs: client.store_programs().await?,
-            unreached,
-            obstacles,
-            open,
+            binaries: client.store_binary_versions().await?,
+            unreachable_stores,
+            removal_blockers,
+            plaintext_ports,
             regions: all_regions(client).await?,
             down_after,
             barriers: barriers.map_err(|error| error.to_string()),
@@ -130,21 +135,22 @@ impl Facts {
 
     /// Returns the time since the store's last heartbeat, or `None` if it has not sent one yet,
     /// e.g. because it just joined.
-    pub(in super::super) fn silence_ms(&self, store: &StoreInfo) -> Option<u64> {
+    pub(in super::super) fn heartbeat_age_ms(&self, store: &StoreInfo) -> Option<u64> {
         (store.last_heartbeat_ms > 0).then(|| self.now_ms.saturating_sub(store.last_heartbeat_ms))
     }
 
     /// Returns whether the store's heartbeat is overdue.
-    pub(in super::super) fn is_silent(&self, store: &StoreInfo) -> bool {
-        self.silence_ms(store).is_some_and(|silence| SILENT_AFTER_MS <= silence)
+    pub(in super::super) fn is_disconnected(&self, store: &StoreInfo) -> bool {
+        self.heartbeat_age_ms(store).is_some_and(|age| DISCONNECTED_AFTER_MS <= age)
     }
 
     /// Returns the stores that are neither tombstones nor disconnected.
-    pub(in super::super) fn heard(&self) -> BTreeSet<StoreId> {
+    pub(in super::super) fn connected_stores(&self) -> BTreeSet<StoreId> {
         let stores = self.stores.iter().map(|(store, _)| store);
-        let is_heard =
-            |store: &&StoreInfo| store.state != StoreState::Tombstone && !self.is_silent(store);
-        stores.filter(is_heard).map(|store| store.id).collect()
+        let is_connected = |store: &&StoreInfo| {
+            store.state != StoreState::Tombstone && !self.is_disconnected(store)
+        };
+        stores.filter(is_connected).map(|store| store.id).collect()
     }
 
     /// Returns the stores that are not known to be lost.
@@ -155,9 +161,10 @@ impl Facts {
     pub(in super::super) fn surviving(&self) -> BTreeSet<StoreId> {
         let stores: Vec<StoreInfo> = self.stores.iter().map(|(store, _)| store.clone()).collect();
         let replaced = replaced(&stores);
-        let mut surviving = self.heard();
+        let mut surviving = self.connected_stores();
         for store in &stores {
-            let is_missing = store.last_heartbeat_ms == 0 && self.unreached.contains_key(&store.id);
+            let is_missing =
+                store.last_heartbeat_ms == 0 && self.unreachable_stores.contains_key(&store.id);
             if is_missing || replaced.contains_key(&store.id) {
                 surviving.remove(&store.id);
             }
@@ -167,10 +174,10 @@ impl Facts {
 
     /// Returns the stores that clients can use: those that send heartbeats and are reachable from
     /// this machine.
-    pub(in super::super) fn present(&self) -> BTreeSet<StoreId> {
-        let mut present = self.heard();
-        present.retain(|store| !self.unreached.contains_key(store));
-        present
+    pub(in super::super) fn available_stores(&self) -> BTreeSet<StoreId> {
+        let mut available_stores = self.connected_stores();
+        available_stores.retain(|store| !self.unreachable_stores.contains_key(store));
+        available_stores
     }
 }
 
@@ -184,14 +191,14 @@ async fn tls_reports(client: &Client, nodes: Vec<(String, String)>) -> Reports {
 }
 
 async fn max_store_down_time(global: &Global) -> Option<Duration> {
-    let settings = pd::ask(global, Method::Get, "config/schedule").await.ok()?;
+    let settings = pd::request(global, Method::Get, "config/schedule").await.ok()?;
     typed::duration(settings["max-store-down-time"].as_str()?).ok()
 }
 
 /// Returns the reason that the store's decommission is blocked, if it is.
-async fn obstacle(global: &Global, store: StoreId) -> Option<String> {
-    match pd::ask(global, Method::Get, &format!("store/{store}")).await {
-        Ok(shown) => shown["status"]["removal_obstacle"].as_str().map(str::to_owned),
+async fn removal_blocker(global: &Global, store: StoreId) -> Option<String> {
+    match pd::request(global, Method::Get, &format!("store/{store}")).await {
+        Ok(response) => response["status"]["removal_obstacle"].as_str().map(str::to_owned),
         Err(error) => Some(format!("cannot get the decommission status of store {store}: {error}")),
     }
 }
@@ -199,15 +206,17 @@ async fn obstacle(global: &Global, store: StoreId) -> Option<String> {
 /// Returns the stores whose address a newer store has taken over, with a description. This happens
 /// when a machine loses its disk and rejoins as a new store.
 fn replaced(stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
-    let there = stores.iter().filter(|store| store.state != StoreState::Tombstone);
+    let registered = stores.iter().filter(|store| store.state != StoreState::Tombstone);
     let mut newest = BTreeMap::<&str, StoreId>::new();
-    for store in there.clone() {
+    for store in registered.clone() {
         let newest = newest.entry(&store.address).or_insert(store.id);
         *newest = store.id.max(*newest);
     }
     let newer = |store: &StoreInfo| newest.get(&*store.address).filter(|newer| store.id < **newer);
-    there
-        .filter_map(|store| Some((store.id, format!("store {} now uses this address", newer(store)?))))
+    registered
+        .filter_map(|store| {
+            Some((store.id, format!("store {} now uses this address", newer(store)?)))
+        })
         .collect()
 }
 

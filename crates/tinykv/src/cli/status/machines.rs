@@ -14,7 +14,7 @@ pub(super) struct Machines {
     /// The host of each store that is up.
     hosts: BTreeMap<StoreId, String>,
     /// For each host, the number of regions that would lose quorum if it failed.
-    stop: BTreeMap<String, usize>,
+    at_risk: BTreeMap<String, usize>,
 }
 
 impl Machines {
@@ -34,7 +34,7 @@ impl Machines {
     ///
     /// Ignores single-machine clusters and regions with at most two voters, because no placement
     /// can protect them.
-    pub(super) fn look_at(&mut self, info: &RegionInfo) -> bool {
+    pub(super) fn check_region(&mut self, info: &RegionInfo) -> bool {
         let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let hosts: Vec<&String> =
             voters.filter_map(|peer| self.hosts.get(&peer.store_id)).collect();
@@ -43,7 +43,7 @@ impl Machines {
         let Some(host) = worst.filter(|_| 2 < hosts.len() && 1 < self.count()) else {
             return false;
         };
-        *self.stop.entry(host).or_default() += 1;
+        *self.at_risk.entry(host).or_default() += 1;
         true
     }
 
@@ -52,6 +52,6 @@ impl Machines {
         let line = |(host, regions): (&String, &usize)| {
             format!("{} would lose quorum if machine {host} failed", count(*regions, "region"))
         };
-        self.stop.iter().map(line)
+        self.at_risk.iter().map(line)
     }
 }

@@ -13,32 +13,32 @@ use super::{page::Section, site::Site};
 pub(super) fn start_and_stop(_: &Section, site: &mut Site) {
     let node = |nth: usize| format!("store-{nth}");
     for nth in 1..=3 {
-        site.begin(&node(nth), &Site::store_command(nth));
+        site.spawn(&node(nth), &Site::store_command(nth));
     }
     site.start_scheduler();
     for nth in 1..=3 {
-        site.ready(&node(nth));
+        site.wait_ready(&node(nth));
     }
-    site.until_replicated(3);
+    site.wait_until_replicated(3);
     for nth in 1..=3 {
         site.stop(&node(nth));
         site.ok(&format!("tinykv put restarted {nth}"));
         site.start_store(nth);
-        site.until_replicated(3);
+        site.wait_until_replicated(3);
     }
     assert_eq!(site.ok("tinykv get restarted"), "3\n");
 }
 
-pub(super) fn is_it_well(section: &Section, site: &mut Site) {
+pub(super) fn check_health(section: &Section, site: &mut Site) {
     let status = section.command("tinykv status");
-    site.until("the cluster is healthy", |site| site.run_at("shell", status).code == 0);
+    site.wait_until("the cluster is healthy", |site| site.run_at("shell", status).code == 0);
     site.kill("store-3");
     let done = site.run_at("shell", status);
     assert_eq!(done.code, 8, "{done:?}");
-    let address = site.here("10.0.0.3:20160");
+    let address = site.map_addresses("10.0.0.3:20160");
     assert!(done.out.contains(&format!("unreachable at {address}")), "{done:?}");
     site.start_store(3);
-    site.until_replicated(3);
+    site.wait_until_replicated(3);
 }
 
 pub(super) fn alerts(section: &Section, site: &mut Site) {
@@ -46,58 +46,65 @@ pub(super) fn alerts(section: &Section, site: &mut Site) {
 }
 
 pub(super) fn keyspaces(section: &Section, site: &mut Site) {
-    let made: Value = serde_json::from_str(&site.ok(section.command("curl"))).unwrap();
-    assert_eq!((&made["name"], &made["state"]), (&json!("orders"), &json!("ENABLED")), "{made}");
+    let created: Value = serde_json::from_str(&site.ok(section.command("curl"))).unwrap();
+    assert_eq!(
+        (&created["name"], &created["state"]),
+        (&json!("orders"), &json!("ENABLED")),
+        "{created}"
+    );
 }
 
-pub(super) fn look_and_change(section: &Section, site: &mut Site) {
+pub(super) fn run_operators(section: &Section, site: &mut Site) {
     site.start_store(4);
     // Disable automatic scheduling, so that only the test's operators move replicas.
     site.limit_schedules(json!({
         "replica-schedule-limit": 0, "region-schedule-limit": 0, "leader-schedule-limit": 0
     }));
-    site.until("no operator is running", |site| site.api("operators") == json!([]));
+    site.wait_until("no operator is running", |site| site.api("operators") == json!([]));
     let region = || site.api("regions")["regions"][0].clone();
-    let on = |nth: usize| site.store_id(nth).parse::<u64>().unwrap();
-    let has = |nth: usize| {
+    let store_id = |nth: usize| site.store_id(nth).parse::<u64>().unwrap();
+    let has_voter = |nth: usize| {
         let peers = region()["peers"].as_array().unwrap().clone();
-        peers.iter().any(|peer| peer["store_id"] == on(nth) && peer["is_learner"] == false)
+        peers.iter().any(|peer| peer["store_id"] == store_id(nth) && peer["is_learner"] == false)
     };
     let operators = "curl -s -X POST http://10.0.0.1:2379/pd/api/v1/operators -d";
     // The manual uses store IDs 1 to 4 and region ID 2. Substitute the actual IDs.
-    let give = |name: &str| {
+    let submit = |name: &str| {
         let text = section.command(&format!("{operators} '{{\"name\":\"{name}\""));
         let mut text = text.replace("region_id\":2", &format!("region_id\":{}", region()["id"]));
         for nth in 1..=4 {
-            text = text.replace(&format!("store_id\":{nth}"), &format!("store_id\":#{}", on(nth)));
+            text = text
+                .replace(&format!("store_id\":{nth}"), &format!("store_id\":#{}", store_id(nth)));
         }
         let text = text.replace('#', "");
         // Retry, because the scheduler rejects an operator while the previous one is still running.
-        site.until(name, |site| site.run_at("shell", &text).out.contains("is created"));
+        site.wait_until(name, |site| site.run_at("shell", &text).out.contains("is created"));
     };
-    give("transfer-leader");
-    site.until("store 3 is the leader", |_| region()["leader"]["store_id"] == on(3));
-    give("transfer-peer");
-    site.until("the replica has moved from store 1 to store 4", |_| has(4) && !has(1));
-    give("remove-peer");
-    site.until("the replica on store 2 is removed", |_| !has(2));
-    give("add-peer");
-    site.until("store 1 has a replica", |_| has(1));
-    give("split-region");
-    site.until("the region has split", |site| site.api("regions/count")["count"] == 2);
-    give("split-region");
+    submit("transfer-leader");
+    site.wait_until("store 3 is the leader", |_| region()["leader"]["store_id"] == store_id(3));
+    submit("transfer-peer");
+    site.wait_until("the replica has moved from store 1 to store 4", |_| {
+        has_voter(4) && !has_voter(1)
+    });
+    submit("remove-peer");
+    site.wait_until("the replica on store 2 is removed", |_| !has_voter(2));
+    submit("add-peer");
+    site.wait_until("store 1 has a replica", |_| has_voter(1));
+    submit("split-region");
+    site.wait_until("the region has split", |site| site.api("regions/count")["count"] == 2);
+    submit("split-region");
     site.limit_schedules(json!({
         "replica-schedule-limit": 64, "region-schedule-limit": 2048, "leader-schedule-limit": 4
     }));
-    site.until_replicated(3);
+    site.wait_until_replicated(3);
 }
 
 pub(super) fn compaction(section: &Section, site: &mut Site) {
-    let answer = site.ok(section.command("curl"));
-    assert!(answer.contains("disk_bytes"), "{answer}");
+    let response = site.ok(section.command("curl"));
+    assert!(response.contains("disk_bytes"), "{response}");
 }
 
-pub(super) fn the_disk(section: &Section, site: &mut Site) {
+pub(super) fn benchmark_disk(section: &Section, site: &mut Site) {
     let bench = section.command("tinykv bench disk").replace("DIR", ". --seconds 1");
     assert!(site.ok(&bench).contains("sync"));
 }
@@ -107,75 +114,75 @@ pub(super) fn the_disk(section: &Section, site: &mut Site) {
 pub(super) fn remove_a_store(section: &Section, site: &mut Site) {
     let remove = section.command("tinykv stores remove");
     site.ok(&remove.replace('N', &site.store_id(4)));
-    let (_, said) = site.ended("store-4");
-    assert!(said.contains("TK3004"), "{said}");
-    site.begin("store-4", &Site::store_command(4));
-    let (code, said) = site.ended("store-4");
-    assert!(code == Some(1) && said.contains("TK3004"), "{said}");
+    let (_, log) = site.wait_for_exit("store-4");
+    assert!(log.contains("TK3004"), "{log}");
+    site.spawn("store-4", &Site::store_command(4));
+    let (code, log) = site.wait_for_exit("store-4");
+    assert!(code == Some(1) && log.contains("TK3004"), "{log}");
 
-    site.until_replicated(3);
-    let refused = site.run_at("shell", &remove.replace('N', &site.store_id(3)));
-    assert!(refused.err.contains("TK3009"), "{refused:?}");
+    site.wait_until_replicated(3);
+    let rejected = site.run_at("shell", &remove.replace('N', &site.store_id(3)));
+    assert!(rejected.err.contains("TK3009"), "{rejected:?}");
 }
 
-pub(super) fn a_lost_disk(_: &Section, site: &mut Site) {
+pub(super) fn replace_lost_disk(_: &Section, site: &mut Site) {
     let old = site.store_id(3);
     site.lose("store-3");
     site.start_store(3);
     assert_ne!(site.store_id(3), old);
-    site.until("the old store is removed", |site| site.api("stores")["count"] == 3);
-    site.until_replicated(3);
+    site.wait_until("the old store is removed", |site| site.api("stores")["count"] == 3);
+    site.wait_until_replicated(3);
 }
 
 pub(super) fn restored_and_copied_data(_: &Section, site: &mut Site) {
     site.stop("store-2");
     site.copy("store-2/store", "store-5/store");
     site.start_store(2);
-    site.begin("store-5", &Site::store_command(5));
-    let (code, said) = site.ended("store-5");
-    assert!(code == Some(1) && said.contains("TK3008"), "{said}");
+    site.spawn("store-5", &Site::store_command(5));
+    let (code, log) = site.wait_for_exit("store-5");
+    assert!(code == Some(1) && log.contains("TK3008"), "{log}");
 
     site.copy("scheduler-1/sched", "scheduler-9/sched");
     let elsewhere = "tinykv start --roles scheduler --data sched --scheduler-addr 10.0.0.9:2379";
-    site.begin("scheduler-9", elsewhere);
-    let (code, said) = site.ended("scheduler-9");
-    assert!(code == Some(1) && said.contains("TK3008"), "{said}");
+    site.spawn("scheduler-9", elsewhere);
+    let (code, log) = site.wait_for_exit("scheduler-9");
+    assert!(code == Some(1) && log.contains("TK3008"), "{log}");
     site.ok("tinykv put after copy");
 }
 
 /// Recovers from quorum loss. The test also kills the scheduler during the recovery, and checks
 /// that a removed store cannot rejoin.
-pub(super) fn a_lost_majority(section: &Section, site: &mut Site) {
+pub(super) fn recover_lost_quorum(section: &Section, site: &mut Site) {
     let lost = format!("{},{}", site.store_id(2), site.store_id(3));
     site.kill("store-2");
     site.kill("store-3");
     let recover = section.command("tinykv recover regions").replace("2,3", &lost);
-    site.until("the killed stores count as lost", |site| {
-        let refused = site.run_at("shell", &recover);
-        assert_eq!(refused.code, 7, "{refused:?}");
-        if refused.err.contains("--yes is required") {
-            assert!(refused.out.contains("1 region lost quorum"), "{refused:?}");
+    site.wait_until("the killed stores count as lost", |site| {
+        let rejected = site.run_at("shell", &recover);
+        assert_eq!(rejected.code, 7, "{rejected:?}");
+        if rejected.err.contains("--yes is required") {
+            assert!(rejected.out.contains("1 region lost quorum"), "{rejected:?}");
             return true;
         }
-        assert!(refused.err.contains("TK3021"), "{refused:?}");
+        assert!(rejected.err.contains("TK3021"), "{rejected:?}");
         false
     });
-    let mut given_up = site.command("shell", &format!("{recover} --yes")).spawn().unwrap();
-    let mut lines = BufReader::new(given_up.stderr.take().unwrap()).lines().map_while(Result::ok);
+    let mut recovery = site.command("shell", &format!("{recover} --yes")).spawn().unwrap();
+    let mut lines = BufReader::new(recovery.stderr.take().unwrap()).lines().map_while(Result::ok);
     assert!(lines.any(|line| line.contains("Unsafe recovery begins")));
     site.kill("scheduler-1");
-    given_up.wait().unwrap();
+    recovery.wait().unwrap();
     site.start_scheduler();
     assert_eq!(site.ok("tinykv get x"), "3\n");
     site.ok("tinykv put x 4");
 
-    site.begin("store-2", &Site::store_command(2));
-    let (code, said) = site.ended("store-2");
-    assert!(code == Some(1) && said.contains("TK3004"), "{said}");
+    site.spawn("store-2", &Site::store_command(2));
+    let (code, log) = site.wait_for_exit("store-2");
+    assert!(code == Some(1) && log.contains("TK3004"), "{log}");
     assert_eq!(site.ok("tinykv get x"), "4\n");
 }
 
-pub(super) fn the_address_of_a_store(section: &Section, site: &mut Site) {
+pub(super) fn store_address_and_labels(section: &Section, site: &mut Site) {
     site.start_scheduler();
     site.start("store-2", section.command("tinykv start"));
     site.ok(section.command("curl"));
@@ -204,18 +211,23 @@ pub(super) fn backups(section: &Section, site: &mut Site) {
     {
         site.ok(&here(section.command(command)));
     }
-    let pairs = section.command("tinykv export").replace("FILE", "pairs");
-    site.ok(&pairs);
-    for back in ["tinykv restore", "tinykv import"] {
-        site.ok("tinykv delete x");
-        site.ok(&here(section.command(back)).replace("FILE", "pairs"));
-        assert_eq!(site.ok("tinykv get x"), "1\n");
-    }
+    assert_restores_deleted_key(site, &here(section.command("tinykv restore")));
+}
+
+pub(super) fn export_and_import(section: &Section, site: &mut Site) {
+    site.ok(&section.command("tinykv export").replace("FILE", "pairs"));
+    assert_restores_deleted_key(site, &section.command("tinykv import").replace("FILE", "pairs"));
+}
+
+fn assert_restores_deleted_key(site: &mut Site, command: &str) {
+    site.ok("tinykv delete x");
+    site.ok(command);
+    assert_eq!(site.ok("tinykv get x"), "1\n");
 }
 
 /// Requires root, because it fills a loop device instead of a real disk.
 pub(super) fn disk_space(_: &Section, site: &mut Site) {
-    if let Err(why) = disk::allowed() {
+    if let Err(why) = disk::check_supported() {
         println!("SKIPPED: full-disk test: {why}");
         return;
     }
@@ -228,20 +240,20 @@ pub(super) fn disk_space(_: &Section, site: &mut Site) {
     }
     site.fill_disk(&filler, 40 << 20);
     let put = "tinykv put new 1 --timeout 1s";
-    site.until("writes are rejected", |site| site.run_at("shell", put).err.contains("TK6002"));
+    site.wait_until("writes are rejected", |site| site.run_at("shell", put).err.contains("TK6002"));
     assert_eq!(site.ok("tinykv get kept"), "1\n");
     site.ok("tinykv delete old");
     fs::remove_file(filler).unwrap();
-    site.until("writes are accepted again", |site| site.run_at("shell", put).code == 0);
+    site.wait_until("writes are accepted again", |site| site.run_at("shell", put).code == 0);
 }
 
 /// Issues certificates for three nodes and an application, and checks that a client without a
 /// certificate is rejected.
 pub(super) fn encryption(section: &Section, site: &mut Site) {
-    while section.left().any(|command| command.starts_with("tinykv cert")) {
+    while section.untested_commands().any(|command| command.starts_with("tinykv cert")) {
         site.ok(section.command("tinykv cert"));
     }
-    let tls = site.folder("shell").join("tls").display().to_string();
+    let tls = site.dir("shell").join("tls").display().to_string();
     let files = |name: &str| {
         format!("--ca {tls}/ca.pem --cert {tls}/{name}.pem --key {tls}/{name}-key.pem")
     };

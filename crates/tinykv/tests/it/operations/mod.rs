@@ -1,8 +1,7 @@
-//! Tests the procedures in docs/OPERATIONS.md. The commands are extracted from the manual, so it
+//! Tests the procedures in docs/operating. The commands are extracted from the manual, so it
 //! cannot contain untested commands.
 //!
-//! Every section must be listed here, either as a procedure with a test or as a descriptive
-//! section. The test fails if the manual has a command that no procedure runs.
+//! The test fails if a page has a command that no procedure runs.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 mod machines;
@@ -21,85 +20,78 @@ use self::{page::Section, site::Site};
 
 /// A test that follows one section of the manual. It starts from the state that the previous
 /// procedures in its group left behind.
-type Recipe = fn(&Section, &mut Site);
+type Procedure = fn(&Section, &mut Site);
 
 /// The procedures, by section title. Each inner slice is a group that runs sequentially on its own
 /// test site.
-const RECIPES: [&[(&str, Recipe)]; 6] = [
+const PROCEDURES: [&[(&str, Procedure)]; 6] = [
     &[
-        ("Start and stop", machines::start_and_stop),
-        ("Is it well?", machines::is_it_well),
+        ("Start and stop nodes", machines::start_and_stop),
+        ("Check cluster health", machines::check_health),
         ("Alerts", machines::alerts),
-        ("Old versions", status::old_versions),
-        ("Keyspaces", machines::keyspaces),
-        ("Look and change", machines::look_and_change),
-        ("Compaction", machines::compaction),
-        ("The disk", machines::the_disk),
-        ("Remove a store", machines::remove_a_store),
-        ("A lost disk", machines::a_lost_disk),
-        ("Restored and copied data", machines::restored_and_copied_data),
+        ("MVCC garbage collection", status::remove_gc_barrier),
+        ("Manage keyspaces", machines::keyspaces),
+        ("Move and split regions manually", machines::run_operators),
+        ("Compact a store", machines::compaction),
+        ("Disk latency", machines::benchmark_disk),
+        ("Decommission a store", machines::remove_a_store),
+        ("Replace a lost disk", machines::replace_lost_disk),
+        ("Stale or copied data directories", machines::restored_and_copied_data),
     ],
     &[
-        ("Restore the scheduler", schedulers::restore_the_scheduler),
-        ("A lost scheduler", schedulers::a_lost_scheduler),
-        ("A lost majority", machines::a_lost_majority),
+        ("Restore a single scheduler from a copy", schedulers::restore_the_scheduler),
+        ("Rebuild the scheduler from the stores", schedulers::recover_lost_scheduler),
+        ("Recover from quorum loss", machines::recover_lost_quorum),
     ],
-    &[("Several schedulers", schedulers::several_schedulers)],
+    &[("Add and remove schedulers", schedulers::several_schedulers)],
     &[
-        ("The address of a store", machines::the_address_of_a_store),
-        ("Upgrade", machines::upgrade),
-        ("Backups", machines::backups),
+        ("Store addresses and failure domains", machines::store_address_and_labels),
+        ("Perform a rolling upgrade", machines::upgrade),
+        ("Back up and restore a cluster", machines::backups),
+        ("Export and import a file", machines::export_and_import),
     ],
-    &[("Disk space", machines::disk_space)],
-    &[("Encryption", machines::encryption)],
-];
-
-/// The sections that only describe behaviour, and so have no procedure to test.
-const DESCRIPTIONS: [&str; 7] = [
-    "Install",
-    "Logs",
-    "Where replicas are",
-    "Clocks",
-    "Host names and IPv6",
-    "Changing addresses",
-    "The API mode",
+    &[("Handle a full disk", machines::disk_space)],
+    &[("Set up TLS", machines::encryption)],
 ];
 
 #[test]
-fn every_recipe_of_the_manual_has_a_test() {
-    let of_recipes = RECIPES.iter().copied().flatten().map(|(title, _)| *title);
-    let known: BTreeSet<&str> = of_recipes.chain(DESCRIPTIONS).collect();
-    let page = page::read();
-    let there: BTreeSet<&str> = page.iter().map(|section| section.title.as_str()).collect();
-    assert_eq!(there, known, "the sections of docs/OPERATIONS.md (left) differ from those listed here (right)");
+fn each_procedure_has_exactly_one_section() {
+    let sections = page::read();
+    for (title, _) in PROCEDURES.iter().copied().flatten() {
+        let count = sections.iter().filter(|section| section.title == *title).count();
+        assert_eq!(count, 1, "sections titled {title:?} in docs/operating");
+    }
 }
 
 #[test]
-fn every_recipe_of_the_manual_works_as_it_is_written() {
+fn manual_procedures_work_as_written() {
     let page = page::read();
-    let try_all = |number: u8, recipes: &[(&str, Recipe)]| {
+    let try_all = |number: u8, procedures: &[(&str, Procedure)]| {
         let mut site = Site::new(number);
-        for (title, recipe) in recipes {
+        for (title, procedure) in procedures {
             let Some(section) = page.iter().find(|section| section.title == *title) else {
                 return Some(format!("{title}: section not found"));
             };
             // The panic message has already been printed. Skip the rest of the group, because the
             // site is now in an unknown state.
-            if catch_unwind(AssertUnwindSafe(|| recipe(section, &mut site))).is_err() {
+            if catch_unwind(AssertUnwindSafe(|| procedure(section, &mut site))).is_err() {
                 return Some((*title).to_owned());
             }
         }
         None
     };
-    let wrong: Vec<String> = thread::scope(|scope| {
+    let failed: Vec<String> = thread::scope(|scope| {
         let sites =
-            (1..).zip(RECIPES).map(|(number, row)| scope.spawn(move || try_all(number, row)));
+            (1..).zip(PROCEDURES).map(|(number, row)| scope.spawn(move || try_all(number, row)));
         let sites: Vec<_> = sites.collect();
         sites.into_iter().filter_map(|site| site.join().unwrap()).collect()
     });
-    assert!(wrong.is_empty(), "docs/OPERATIONS.md: these procedures failed: {wrong:?}");
-    let typed: BTreeSet<&str> = page.iter().flat_map(Section::typed).collect();
-    let left = page.iter().flat_map(Section::left).filter(|command| !typed.contains(command));
-    let left: Vec<&str> = left.collect();
-    assert!(left.is_empty(), "docs/OPERATIONS.md: no test runs these commands: {left:#?}");
+    assert!(failed.is_empty(), "docs/operating: these procedures failed: {failed:?}");
+    let executed: BTreeSet<&str> = page.iter().flat_map(Section::executed_commands).collect();
+    let untested = page
+        .iter()
+        .flat_map(Section::untested_commands)
+        .filter(|command| !executed.contains(command));
+    let untested: Vec<&str> = untested.collect();
+    assert!(untested.is_empty(), "docs/operating: no test runs these commands: {untested:#?}");
 }

@@ -1,9 +1,12 @@
-//! Parses docs/OPERATIONS.md into sections and the commands that they contain.
+//! Parses the pages in docs/operating into sections and the commands that they contain.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::{
+    fs,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 /// The path is relative to the package directory, which is where Cargo runs tests.
-const PAGE: &str = "../../docs/OPERATIONS.md";
+const PAGES: &str = "../../docs/operating";
 
 /// A section of the manual, from one second-level heading to the next.
 pub(super) struct Section {
@@ -15,43 +18,47 @@ pub(super) struct Section {
 #[derive(Debug)]
 pub(super) struct Command {
     pub(super) text: String,
-    is_typed: AtomicBool,
+    executed: AtomicBool,
 }
 
 impl Section {
     /// Returns the first command that starts with `prefix` and has not been run yet, and marks it
     /// as run.
-    pub(super) fn command(&self, begin: &str) -> &str {
-        let mut asked = self.commands.iter().filter(|command| command.text.starts_with(begin));
-        let Some(command) = asked.find(|command| !command.is_typed.swap(true, Ordering::Relaxed))
+    pub(super) fn command(&self, prefix: &str) -> &str {
+        let mut matching = self.commands.iter().filter(|command| command.text.starts_with(prefix));
+        let Some(command) =
+            matching.find(|command| !command.executed.swap(true, Ordering::Relaxed))
         else {
-            panic!("section {:?} has no unused command that starts with {begin:?}", self.title);
+            panic!("section {:?} has no unused command that starts with {prefix:?}", self.title);
         };
         &command.text
     }
 
     /// Returns the commands that a test has run.
-    pub(super) fn typed(&self) -> impl Iterator<Item = &str> {
-        self.that_are(true)
+    pub(super) fn executed_commands(&self) -> impl Iterator<Item = &str> {
+        self.commands_by_state(true)
     }
 
     /// Returns the commands that no test has run.
-    pub(super) fn left(&self) -> impl Iterator<Item = &str> {
-        self.that_are(false)
+    pub(super) fn untested_commands(&self) -> impl Iterator<Item = &str> {
+        self.commands_by_state(false)
     }
 
-    fn that_are(&self, typed: bool) -> impl Iterator<Item = &str> {
+    fn commands_by_state(&self, executed: bool) -> impl Iterator<Item = &str> {
         let found = self.commands.iter();
-        let found = found.filter(move |command| command.is_typed.load(Ordering::Relaxed) == typed);
+        let found =
+            found.filter(move |command| command.executed.load(Ordering::Relaxed) == executed);
         found.map(|command| command.text.as_str())
     }
 }
 
+/// Returns the sections of all pages.
 pub(super) fn read() -> Vec<Section> {
-    sections(&std::fs::read_to_string(PAGE).unwrap())
+    let pages = fs::read_dir(PAGES).unwrap().map(|entry| entry.unwrap().path());
+    pages.flat_map(|page| sections(&fs::read_to_string(page).unwrap())).collect()
 }
 
-/// Splits the manual into sections and extracts their commands.
+/// Splits a page into sections and extracts their commands.
 ///
 /// In a fenced block, a command is a line that starts with `$ `. A `NAME=value` line defines a
 /// variable for the rest of the block. In prose, a command is a code span that starts with `tinykv`
@@ -64,21 +71,21 @@ fn sections(page: &str) -> Vec<Section> {
         for (nth, part) in body.split("```").enumerate() {
             match nth % 2 {
                 0 => prose += part,
-                _ => found.extend(typed(part)),
+                _ => found.extend(block_commands(part)),
             }
         }
         let mentioned = prose.split('`').skip(1).step_by(2).map(|code| code.replace('\n', " "));
-        let is_whole = |code: &String| code.starts_with("tinykv ") && 2 < code.split(' ').count();
-        found.extend(mentioned.filter(is_whole));
+        let is_command = |code: &String| code.starts_with("tinykv ") && 2 < code.split(' ').count();
+        found.extend(mentioned.filter(is_command));
         let commands =
-            found.into_iter().map(|text| Command { text, is_typed: AtomicBool::new(false) });
+            found.into_iter().map(|text| Command { text, executed: AtomicBool::new(false) });
         sections.push(Section { title: title.to_owned(), commands: commands.collect() });
     }
     sections
 }
 
 /// Extracts the commands from a fenced block, joining continuation lines and expanding variables.
-fn typed(block: &str) -> Vec<String> {
+fn block_commands(block: &str) -> Vec<String> {
     let (mut commands, mut names) = (Vec::new(), Vec::new());
     let block = block.replace("\\\n", " ");
     for line in block.lines().filter_map(|line| line.trim_start().strip_prefix("$ ")) {
@@ -96,12 +103,18 @@ fn typed(block: &str) -> Vec<String> {
 }
 
 #[test]
-fn commands_are_found_wherever_they_stand() {
-    let page = "# Page\n`tinykv not here`\n## One\nSee `tinykv get`, or type `tinykv level\nraise`.\n\n\
-        1. ```console\n   $ S=http://a\n   $ curl $S/b \\\n       -d '{}'   # so\n   printed\n   $ tinykv get\n   ```\n\
-        ## Two\n";
+fn extracts_commands_from_blocks_and_prose() {
+    let page = "# Page\n\
+         `tinykv not here`\n\
+         ## One\n\
+         See `tinykv get`, or type `tinykv level\n\
+         raise`.\n\n\
+         1. ```console\n   $ S=http://a\n   $ curl $S/b \\\n       -d '{}'   # so\n   printed\n   \
+         $ tinykv get\n   ```\n\
+         ## Two\n";
     let found = sections(page);
-    let texts = |section: &Section| section.left().map(str::to_owned).collect::<Vec<_>>();
+    let texts =
+        |section: &Section| section.untested_commands().map(str::to_owned).collect::<Vec<_>>();
     assert_eq!(texts(&found[0]), ["curl http://a/b -d '{}'", "tinykv get", "tinykv level raise"]);
     assert_eq!(found[0].command("tinykv"), "tinykv get");
     assert_eq!(texts(&found[0]), ["curl http://a/b -d '{}'", "tinykv level raise"]);

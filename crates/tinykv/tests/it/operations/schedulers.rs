@@ -20,13 +20,13 @@ pub(super) fn restore_the_scheduler(_: &Section, site: &mut Site) {
     site.ok("tinykv put x 3 --txn");
 }
 
-pub(super) fn a_lost_scheduler(section: &Section, site: &mut Site) {
+pub(super) fn recover_lost_scheduler(section: &Section, site: &mut Site) {
     site.lose("scheduler-1");
     let recover = section.command("tinykv recover scheduler");
     let plan = site.run_at("scheduler-1", recover);
     assert!(plan.code == 7 && plan.err.contains("--yes is required"), "{plan:?}");
     assert!(plan.out.contains("3 stores · 1 region"), "{plan:?}");
-    assert!(!site.folder("scheduler-1").join("sched/scheduler").exists());
+    assert!(!site.dir("scheduler-1").join("sched/scheduler").exists());
     let done = site.run_at("scheduler-1", &format!("{recover} --yes"));
     assert_eq!(done.code, 0, "{done:?}");
     let again = site.run_at("scheduler-1", &format!("{recover} --yes"));
@@ -34,7 +34,7 @@ pub(super) fn a_lost_scheduler(section: &Section, site: &mut Site) {
     site.start_scheduler();
     assert_eq!(site.ok("tinykv get x"), "3\n");
     site.ok("tinykv put y 1");
-    site.until_replicated(3);
+    site.wait_until_replicated(3);
 }
 
 pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
@@ -49,19 +49,19 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
         listed["members"].as_array().unwrap().clone()
     };
     let id_of = |site: &Site, nth: usize| {
-        let address = site.here(&format!("10.0.0.{nth}:2379"));
+        let address = site.map_addresses(&format!("10.0.0.{nth}:2379"));
         let members = members(site);
         let found = members.iter().find(|member| member["address"] == address.as_str());
         found.unwrap()["id"].to_string()
     };
     let votes = |site: &Site| members(site).iter().filter(|member| member["votes"] == true).count();
 
-    let begin = section.command("tinykv start --roles scheduler");
+    let start_command = section.command("tinykv start --roles scheduler");
     for nth in 1..=3 {
-        site.begin(&node(nth), &own(begin, 1, nth));
+        site.spawn(&node(nth), &own(start_command, 1, nth));
     }
     for nth in 1..=3 {
-        site.ready(&node(nth));
+        site.wait_ready(&node(nth));
     }
     site.start_store(1);
     site.ok("tinykv put x 1 --txn");
@@ -71,14 +71,16 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
     };
     let before = leader(site);
     site.ok(section.command("tinykv scheduler transfer"));
-    site.until("another member is the leader", |site| leader(site).is_some_and(|id| Some(id) != before));
+    site.wait_until("another member is the leader", |site| {
+        leader(site).is_some_and(|id| Some(id) != before)
+    });
 
     // Replace a member's disk: the member restarts on the same address with an empty data
     // directory.
     site.lose(&node(3));
     site.ok("tinykv put x 2 --txn");
-    site.start(&node(3), &own(begin, 1, 3));
-    site.until("there are three voters again", |site| votes(site) == 3);
+    site.start(&node(3), &own(start_command, 1, 3));
+    site.wait_until("there are three voters again", |site| votes(site) == 3);
 
     // Replace a member's machine: remove the member, and join a new one on another address.
     let remove = section.command("tinykv scheduler remove");
@@ -87,12 +89,12 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
     site.lose(&node(3));
     site.ok(&remove.replace("ID", &lost));
     site.start(&node(4), &own(join, 2, 4));
-    site.until("there are three voters again", |site| votes(site) == 3);
+    site.wait_until("there are three voters again", |site| votes(site) == 3);
 
     // Shrink the scheduler by removing a running member.
     site.ok(&remove.replace("ID", &id_of(site, 4)));
-    let (_, said) = site.ended(&node(4));
-    assert!(said.contains("TK3011"), "{said}");
+    let (_, log) = site.wait_for_exit(&node(4));
+    assert!(log.contains("TK3011"), "{log}");
     assert_eq!(site.ok("tinykv get x"), "2\n");
     site.ok("tinykv put x 3 --txn");
 }

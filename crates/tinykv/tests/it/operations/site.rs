@@ -21,10 +21,10 @@ use serde_json::Value;
 use crate::processes::{TINYKV, block_on, command};
 
 /// The timeout for all waits, which allows for a heavily loaded machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Flags that shorten the heartbeat intervals, so that the scheduler notices changes sooner.
-const FAST: [&str; 4] = [
+const FAST_HEARTBEATS: [&str; 4] = [
     "--config",
     "raftstore.pd-store-heartbeat-tick-interval=500ms",
     "--config",
@@ -43,7 +43,7 @@ pub(super) struct Site {
 
 /// The exit code and output of a command.
 #[derive(Debug)]
-pub(super) struct Done {
+pub(super) struct CommandOutput {
     pub(super) code: i32,
     pub(super) out: String,
     pub(super) err: String,
@@ -65,24 +65,24 @@ impl Site {
         for nth in 1..=3 {
             self.start_store(nth);
         }
-        self.until_replicated(3);
+        self.wait_until_replicated(3);
     }
 
     /// Puts the node's directory on a new loop disk of `mib` MiB.
     pub(super) fn put_on_small_disk(&mut self, node: &str, mib: u64) -> &LoopDisk {
-        let disk = LoopDisk::create(&self.folder("disks"), mib).unwrap();
+        let disk = LoopDisk::create(&self.dir("disks"), mib).unwrap();
         std::os::unix::fs::symlink(disk.path(), self.root.path().join(node)).unwrap();
         self.disk.insert(disk)
     }
 
-    pub(super) fn folder(&self, node: &str) -> PathBuf {
-        let folder = self.root.path().join(node);
-        std::fs::create_dir_all(&folder).unwrap();
-        folder
+    pub(super) fn dir(&self, node: &str) -> PathBuf {
+        let dir = self.root.path().join(node);
+        std::fs::create_dir_all(&dir).unwrap();
+        dir
     }
 
     /// Replaces the manual's `10.0.0.N` addresses in `text` with this site's loopback addresses.
-    pub(super) fn here(&self, text: &str) -> String {
+    pub(super) fn map_addresses(&self, text: &str) -> String {
         text.replace("10.0.0.", &self.net)
     }
 
@@ -103,42 +103,42 @@ impl Site {
 
     /// Starts a node with the command line `text`, and waits until it is ready.
     pub(super) fn start(&mut self, node: &str, text: &str) {
-        self.begin(node, text);
-        self.ready(node);
+        self.spawn(node, text);
+        self.wait_ready(node);
     }
 
     /// Starts a node with the command line `text`, without waiting for it.
-    pub(super) fn begin(&mut self, node: &str, text: &str) {
-        let text = self.here(text);
+    pub(super) fn spawn(&mut self, node: &str, text: &str) {
+        let text = self.map_addresses(text);
         let words = text.strip_prefix("tinykv ").unwrap().split_whitespace();
-        let mut process = command(TINYKV, &self.folder(node));
-        process.args(words).args(FAST);
+        let mut process = command(TINYKV, &self.dir(node));
+        process.args(words).args(FAST_HEARTBEATS);
         // Bind the status server to the node's own address, because the default port on 127.0.0.1
         // may be in use.
         if let Some((_, address)) = text.split_once("--addr ") {
             let host = address.split_once(':').unwrap().0;
             process.args(["--status-addr", &format!("{host}:20180")]);
         }
-        let ready_file = self.folder(node).join("ready.json");
+        let ready_file = self.dir(node).join("ready.json");
         process.arg("--ready-file").arg(&ready_file);
-        let process = Process::spawn(process, ready_file, self.folder(node).join("log")).unwrap();
+        let process = Process::spawn(process, ready_file, self.dir(node).join("log")).unwrap();
         self.running.insert(node.to_owned(), process);
     }
 
-    pub(super) fn ready(&mut self, node: &str) {
-        block_on(self.running.get_mut(node).unwrap().ready(PATIENCE)).unwrap();
+    pub(super) fn wait_ready(&mut self, node: &str) {
+        block_on(self.running.get_mut(node).unwrap().ready(TIMEOUT)).unwrap();
     }
 
     /// Stops a node with SIGTERM, and asserts that it exits with code 0.
     pub(super) fn stop(&mut self, node: &str) {
         self.running[node].terminate().unwrap();
-        assert_eq!(self.ended(node).0, Some(0));
+        assert_eq!(self.wait_for_exit(node).0, Some(0));
     }
 
     /// Waits for a node to exit. Returns its exit code and the tail of its log.
-    pub(super) fn ended(&mut self, node: &str) -> (Option<i32>, String) {
+    pub(super) fn wait_for_exit(&mut self, node: &str) -> (Option<i32>, String) {
         let mut process = self.running.remove(node).unwrap();
-        let Some(status) = block_on(process.ended(PATIENCE)).unwrap() else {
+        let Some(status) = block_on(process.wait_exit(TIMEOUT)).unwrap() else {
             panic!("{node} did not exit: {}", process.log_tail());
         };
         (status.code(), process.log_tail())
@@ -152,7 +152,7 @@ impl Site {
     /// Kills a node and deletes its directory, to simulate the loss of a machine and its disk.
     pub(super) fn lose(&mut self, node: &str) {
         self.kill(node);
-        std::fs::remove_dir_all(self.folder(node)).unwrap();
+        std::fs::remove_dir_all(self.dir(node)).unwrap();
     }
 
     /// Recursively copies a file or directory within the site.
@@ -162,8 +162,8 @@ impl Site {
         assert!(Command::new("cp").arg("-r").arg(from).arg(to).status().unwrap().success());
     }
 
-    pub(super) fn remove(&self, folder: &str) {
-        std::fs::remove_dir_all(self.root.path().join(folder)).unwrap();
+    pub(super) fn remove(&self, dir: &str) {
+        std::fs::remove_dir_all(self.root.path().join(dir)).unwrap();
     }
 
     /// Fills the small disk until only `left` bytes are free.
@@ -172,28 +172,28 @@ impl Site {
     }
 
     /// Runs a command in the node's directory.
-    pub(super) fn run_at(&self, node: &str, text: &str) -> Done {
-        let text = self.here(text);
+    pub(super) fn run_at(&self, node: &str, text: &str) -> CommandOutput {
+        let text = self.map_addresses(text);
         if text.starts_with("curl ") {
             return self.curl(&text);
         }
         let output = self.command(node, &text).output().unwrap();
         let read = |bytes| String::from_utf8(bytes).unwrap();
         let code = output.status.code().unwrap_or(-1);
-        Done { code, out: read(output.stdout), err: read(output.stderr) }
+        CommandOutput { code, out: read(output.stdout), err: read(output.stderr) }
     }
 
     /// Builds a shell command that runs `text` in the node's directory.
     pub(super) fn command(&self, node: &str, text: &str) -> Command {
         // Use a long timeout by default, so that a heavily loaded machine does not fail the test.
-        let patience = if text.contains("--timeout") { "" } else { " --timeout 60s" };
+        let timeout_flag = if text.contains("--timeout") { "" } else { " --timeout 60s" };
         let programs = Path::new(TINYKV).parent().unwrap().display();
         let path = format!("{programs}:{}", std::env::var("PATH").unwrap_or_default());
-        let mut shell = command("sh", &self.folder(node));
+        let mut shell = command("sh", &self.dir(node));
         shell
-            .args(["-c", &format!("{text}{patience}")])
+            .args(["-c", &format!("{text}{timeout_flag}")])
             .env("PATH", path)
-            .env("TINYKV_ENDPOINTS", self.here("10.0.0.1:2379"));
+            .env("TINYKV_ENDPOINTS", self.map_addresses("10.0.0.1:2379"));
         shell
     }
 
@@ -205,27 +205,30 @@ impl Site {
     }
 
     /// Emulates the manual's `curl` commands, because curl is not installed everywhere.
-    fn curl(&self, text: &str) -> Done {
+    fn curl(&self, text: &str) -> CommandOutput {
         let (text, body) = text.split_once(" -d ").unwrap_or((text, ""));
         let words: Vec<&str> = text.split(' ').collect();
         let (address, path) =
             words.last().unwrap().strip_prefix("http://").unwrap().split_once('/').unwrap();
         let (path, body) = (format!("/{path}"), body.trim_matches('\''));
-        let answer = match words[1..] {
-            ["-s", _] if body.is_empty() => block_on(http::get(address, &path, PATIENCE)),
-            ["-s", "-X", "POST", _] => block_on(http::post(address, &path, body, PATIENCE)),
+        let response = match words[1..] {
+            ["-s", _] if body.is_empty() => block_on(http::get(address, &path, TIMEOUT)),
+            ["-s", "-X", "POST", _] => block_on(http::post(address, &path, body, TIMEOUT)),
             _ => panic!("unsupported curl invocation: {text}"),
         };
-        let answer = answer.unwrap();
-        let code = if answer.is_success() { 0 } else { i32::from(answer.status) };
-        Done { code, out: answer.body, err: String::new() }
+        let response = response.unwrap();
+        let code = if response.is_success() { 0 } else { i32::from(response.status) };
+        CommandOutput { code, out: response.body, err: String::new() }
     }
 
     /// Fetches `path` from the scheduler's HTTP API. Returns `null` if the request fails.
     pub(super) fn api(&self, path: &str) -> Value {
         let path = format!("/pd/api/v1/{path}");
-        let answer = block_on(http::get(&self.here("10.0.0.1:2379"), &path, PATIENCE));
-        answer.ok().and_then(|answer| serde_json::from_str(&answer.body).ok()).unwrap_or_default()
+        let response = block_on(http::get(&self.map_addresses("10.0.0.1:2379"), &path, TIMEOUT));
+        response
+            .ok()
+            .and_then(|response| serde_json::from_str(&response.body).ok())
+            .unwrap_or_default()
     }
 
     /// Updates the scheduler's scheduling limits.
@@ -236,21 +239,24 @@ impl Site {
 
     /// Polls until `condition` holds, and panics on timeout. `description` names the condition in
     /// the panic message.
-    pub(super) fn until(&self, what: &str, is_so: impl Fn(&Site) -> bool) {
+    pub(super) fn wait_until(&self, description: &str, condition: impl Fn(&Site) -> bool) {
         for _ in 0..2400 {
-            if is_so(self) {
+            if condition(self) {
                 return;
             }
-            block_on(async { tokio::time::sleep(PATIENCE / 2400).await });
+            block_on(async { tokio::time::sleep(TIMEOUT / 2400).await });
         }
-        panic!("timed out waiting until {what}: {:?}", self.run_at("shell", "tinykv status"));
+        panic!(
+            "timed out waiting until {description}: {:?}",
+            self.run_at("shell", "tinykv status")
+        );
     }
 
     /// Waits until every region has `replicas` voters, none of which is pending or down.
-    pub(super) fn until_replicated(&self, replicas: usize) {
-        self.until("all regions are fully replicated", |site| {
+    pub(super) fn wait_until_replicated(&self, replicas: usize) {
+        self.wait_until("all regions are fully replicated", |site| {
             let regions = site.api("regions");
-            let is_whole = |region: &Value| {
+            let is_replicated = |region: &Value| {
                 let peers = region["peers"].as_array().unwrap();
                 let behind =
                     ["pending_peers", "down_peers"].map(|of| region[of].as_array().unwrap());
@@ -260,14 +266,14 @@ impl Site {
             };
             regions["regions"]
                 .as_array()
-                .is_some_and(|all| !all.is_empty() && all.iter().all(is_whole))
+                .is_some_and(|all| !all.is_empty() && all.iter().all(is_replicated))
         });
     }
 
     /// Returns the ID of the store at the manual's address `10.0.0.nth`. If several stores have
     /// used the address, returns the newest.
     pub(super) fn store_id(&self, nth: usize) -> String {
-        let address = self.here(&format!("10.0.0.{nth}:20160"));
+        let address = self.map_addresses(&format!("10.0.0.{nth}:20160"));
         let stores = self.api("stores");
         let ids = stores["stores"].as_array().unwrap().iter().map(|entry| &entry["store"]);
         let ids = ids.filter(|store| store["address"] == address.as_str());

@@ -9,13 +9,16 @@ use crate::processes::{Running, TINYKV, block_on, output};
 
 /// Creates a GC barrier like the one that a backup leaves, and removes it with the manual's
 /// command.
-pub(super) fn old_versions(section: &Section, site: &mut Site) {
+pub(super) fn remove_gc_barrier(section: &Section, site: &mut Site) {
     let name = "tinykv-backup-20200101-020000-000";
     block_on(async {
-        let client =
-            Client::connect([site.here("10.0.0.1:2379")], Options::default()).await.unwrap();
+        let client = Client::connect([site.map_addresses("10.0.0.1:2379")], Options::default())
+            .await
+            .unwrap();
         let at = client.timestamp().await.unwrap();
-        assert!(client.txn().hold_versions(name, at, Duration::from_secs(3600)).await.unwrap());
+        assert!(
+            client.txn().set_service_safe_point(name, at, Duration::from_secs(3600)).await.unwrap()
+        );
     });
     assert!(site.ok("tinykv barriers -o plain").starts_with(name));
     site.ok(&section.command("tinykv barriers remove").replace("NAME", name));
@@ -23,14 +26,15 @@ pub(super) fn old_versions(section: &Section, site: &mut Site) {
 }
 
 #[test]
-fn status_follows_the_configured_down_time_and_names_recovery_for_a_lost_only_replica() {
-    let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
+fn status_reports_down_store_and_suggests_recovery() {
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let start = |nth: usize, line: &str| {
-        Running::start(TINYKV, folders[nth].path(), &line.split(' ').collect::<Vec<_>>())
+        Running::start(TINYKV, dirs[nth].path(), &line.split(' ').collect::<Vec<_>>())
     };
     let (_scheduler, ready) = start(
         0,
-        "start --roles scheduler --scheduler-addr 127.0.0.1:0 --config schedule.max-store-down-time=50ms",
+        "start --roles scheduler --scheduler-addr 127.0.0.1:0 --config \
+         schedule.max-store-down-time=50ms",
     );
     let endpoint = ready["scheduler"].as_str().unwrap();
     // Use a dedicated loopback address, so that no other test takes the port while the store is
@@ -38,9 +42,9 @@ fn status_follows_the_configured_down_time_and_names_recovery_for_a_lost_only_re
     let address = format!("{}:20160", crate::schedulers::own_host(171));
     let store =
         format!("start --roles store -e {endpoint} --status-addr 127.0.0.1:0 --addr {address}");
-    let status = || output(TINYKV, folders[0].path(), &["status", "-e", endpoint]).1;
-    let wait_for = |what: &dyn Fn(&str) -> bool| {
-        assert!((0..1000).any(|_| what(&status())), "{}", status());
+    let status = || output(TINYKV, dirs[0].path(), &["status", "-e", endpoint]).1;
+    let wait_for = |condition: &dyn Fn(&str) -> bool| {
+        assert!((0..1000).any(|_| condition(&status())), "{}", status());
     };
 
     let (first, _) = start(1, &store);

@@ -52,8 +52,8 @@ impl<'a> Arguments<'a> {
         self.options(name).into_iter().map(bytes).collect()
     }
 
-    pub(crate) fn number(&mut self, name: &str, otherwise: u64) -> Fallible<u64> {
-        self.option(name).map_or(Ok(otherwise), |number| Ok(number.parse()?))
+    pub(crate) fn number(&mut self, name: &str, default: u64) -> Fallible<u64> {
+        self.option(name).map_or(Ok(default), |number| Ok(number.parse()?))
     }
 
     /// Consumes the `name=` option as a timestamp. Returns zero if it is absent.
@@ -99,7 +99,9 @@ impl<'a> Arguments<'a> {
     /// Consumes the only remaining positional argument as a key.
     pub(crate) fn key(&mut self) -> Fallible<Bytes> {
         let keys = self.keys();
-        let [key] = &keys[..] else { return Err(format!("expected one key, got {}", keys.len()).into()) };
+        let [key] = &keys[..] else {
+            return Err(format!("expected one key, got {}", keys.len()).into());
+        };
         Ok(key.clone())
     }
 

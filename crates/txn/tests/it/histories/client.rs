@@ -47,9 +47,9 @@ pub(crate) struct Client {
     pub is_done: bool,
     /// The outcome reported to the client, if any. The inner value is the commit timestamp, or
     /// `None` for an abort.
-    pub told: Option<Option<u64>>,
+    pub reported: Option<Option<u64>>,
     /// The final outcome according to the store's records, in the same form as `reported`.
-    pub fate: Option<Option<u64>>,
+    pub outcome: Option<Option<u64>>,
     /// The requests that the client has sent, which may be delivered again.
     pub prewrites: Vec<Prewrite>,
     pub commits: Vec<Commit>,

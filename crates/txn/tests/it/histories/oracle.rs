@@ -9,7 +9,7 @@ use super::client::Client;
 
 /// A completed read and the value that it returned.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct ObservedRead {
     pub key: Bytes,
     pub at: u64,
     pub value: Option<Bytes>,
@@ -27,13 +27,16 @@ impl Oracle {
     pub(crate) fn new(clients: &[Client]) -> Oracle {
         let mut oracle = Oracle::default();
         for (index, client) in clients.iter().enumerate() {
-            let Some(commit_ts) = client.fate.expect("every transaction should have a final outcome") else {
+            let Some(commit_ts) =
+                client.outcome.expect("every transaction should have a final outcome")
+            else {
                 continue;
             };
             for mutation in client.mutations.iter().filter(|m| m.op != MutationOp::CheckNotExists) {
                 let of_key = oracle.commits.entry(mutation.key.clone()).or_default();
-                let was = of_key.insert(commit_ts, (index, mutation.op, mutation.value.clone()));
-                assert_eq!(was, None, "two commits of {:?} at {commit_ts}", mutation.key);
+                let previous =
+                    of_key.insert(commit_ts, (index, mutation.op, mutation.value.clone()));
+                assert_eq!(previous, None, "two commits of {:?} at {commit_ts}", mutation.key);
             }
         }
         oracle
@@ -48,7 +51,7 @@ impl Oracle {
     }
 
     /// Asserts that every read returned the value committed at its timestamp.
-    pub(crate) fn judge_reads(&self, reads: &[Seen]) {
+    pub(crate) fn check_reads(&self, reads: &[ObservedRead]) {
         for read in reads {
             assert_eq!(read.value, self.value(&read.key, read.at), "{read:?}");
         }
@@ -56,20 +59,31 @@ impl Oracle {
 
     /// Asserts that every client was told the true outcome, and that the preconditions of every
     /// committed transaction held.
-    pub(crate) fn judge_clients(&self, clients: &[Client]) {
+    pub(crate) fn check_clients(&self, clients: &[Client]) {
         for (index, client) in clients.iter().enumerate() {
-            if let (Some(told), Some(fate)) = (client.told, client.fate) {
-                assert_eq!(told, fate, "client {index} was told the wrong outcome: {client:#?}");
+            if let (Some(reported), Some(outcome)) = (client.reported, client.outcome) {
+                assert_eq!(
+                    reported, outcome,
+                    "client {index} was told the wrong outcome: {client:#?}"
+                );
             }
-            let Some(Some(commit_ts)) = client.fate else { continue };
+            let Some(Some(commit_ts)) = client.outcome else { continue };
             for mutation in &client.mutations {
                 let key = &mutation.key;
                 if mutation.op == MutationOp::CheckNotExists {
-                    assert_eq!(self.value(key, client.start_ts), None, "client {index} passed CheckNotExists on existing key {key:?}");
+                    assert_eq!(
+                        self.value(key, client.start_ts),
+                        None,
+                        "client {index} passed CheckNotExists on existing key {key:?}"
+                    );
                     continue;
                 }
                 if mutation.op == MutationOp::Insert {
-                    assert_eq!(self.value(key, commit_ts - 1), None, "client {index} inserted existing key {key:?}");
+                    assert_eq!(
+                        self.value(key, commit_ts - 1),
+                        None,
+                        "client {index} inserted existing key {key:?}"
+                    );
                 }
                 let before = self.commits[key].range(..commit_ts).next_back();
                 // For a pessimistic transaction, conflicts are measured from the key's
@@ -79,11 +93,16 @@ impl Oracle {
                 if let Some((before, (other, _, _))) = before {
                     assert!(
                         *before <= since,
-                        "write conflict on {key:?}: client {other} committed at {before}, but client {index} read at {since} and committed at {commit_ts}"
+                        "write conflict on {key:?}: client {other} committed at {before}, but \
+                         client {index} read at {since} and committed at {commit_ts}"
                     );
                 }
                 if let Some(locked) = locked {
-                    assert_eq!(locked.value, self.value(key, commit_ts - 1), "key {key:?} changed while client {index} held its pessimistic lock");
+                    assert_eq!(
+                        locked.value,
+                        self.value(key, commit_ts - 1),
+                        "key {key:?} changed while client {index} held its pessimistic lock"
+                    );
                 }
             }
         }

@@ -1,11 +1,11 @@
 //! Simulates a store and its clients, one random action at a time.
 
-use engine::Family;
+use engine::ColumnFamily;
 use txn::{
     Error, Key, KeyError, Lock, Read, Reader, ScanOptions,
     commands::{
         BatchRollback, CheckSecondaryLocks, CheckTxnStatus, Command, Commit, Gc, Mutation,
-        MutationOp, PessimisticRollback, Prewrite, PrewriteAnswer, ResolveLocks, TxnHeartBeat,
+        MutationOp, PessimisticRollback, Prewrite, PrewriteResponse, ResolveLocks, TxnHeartBeat,
         TxnStatus,
     },
     find_locks,
@@ -15,7 +15,7 @@ use types::{Bytes, KeyRange, Modify, TimeStamp};
 
 use super::{
     client::{Client, Locked, Mode},
-    oracle::{Oracle, Seen},
+    oracle::{ObservedRead, Oracle},
 };
 use crate::support::{Store, bytes, ts};
 
@@ -25,19 +25,19 @@ const KEYS: [&str; 4] = ["a", "b", "ba", "c"];
 /// variations.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Action {
-    pub what: u8,
-    pub who: u8,
+    pub kind: u8,
+    pub actor: u8,
     pub key: u8,
     pub flags: u8,
 }
 
 /// A prewrite that has been evaluated but not yet applied, as if it were in the Raft log.
-struct OnItsWay {
+struct PendingPrewrite {
     changes: Vec<Modify>,
-    answer: PrewriteAnswer,
+    response: PrewriteResponse,
     /// The client to notify once the prewrite is applied, with its request. `None` if the response
     /// is lost.
-    asked_by: Option<(usize, Prewrite)>,
+    requester: Option<(usize, Prewrite)>,
 }
 
 /// The complete state of a simulated history.
@@ -46,8 +46,8 @@ pub(crate) struct World {
     clock: u64,
     safe_point: u64,
     clients: Vec<Client>,
-    reads: Vec<Seen>,
-    on_its_way: Option<OnItsWay>,
+    reads: Vec<ObservedRead>,
+    pending: Option<PendingPrewrite>,
 }
 
 impl World {
@@ -58,7 +58,7 @@ impl World {
             safe_point: 0,
             clients: Vec::new(),
             reads: Vec::new(),
-            on_its_way: None,
+            pending: None,
         }
     }
 
@@ -68,56 +68,59 @@ impl World {
     }
 
     /// Applies the pending prewrite, if any, and delivers its response.
-    fn arrive(&mut self) {
-        let Some(OnItsWay { changes, answer, asked_by }) = self.on_its_way.take() else { return };
+    fn apply_pending(&mut self) {
+        let Some(PendingPrewrite { changes, response, requester }) = self.pending.take() else {
+            return;
+        };
         self.store.apply(&changes);
-        self.store.memory.release(&answer.memory_locks);
-        if let Some((who, request)) = asked_by {
-            self.prewritten(who, &request, &answer);
+        self.store.memory.release(&response.memory_locks);
+        if let Some((actor, request)) = requester {
+            self.handle_prewrite_response(actor, &request, &response);
         }
     }
 
     /// Runs a command. Applies the pending prewrite first, because a real command would wait for
     /// its latches.
-    fn run<C: Command>(&mut self, command: &C) -> Result<C::Answer, Error> {
-        self.arrive();
+    fn run<C: Command>(&mut self, command: &C) -> Result<C::Response, Error> {
+        self.apply_pending();
         self.store.run(command)
     }
 
     pub(crate) fn step(&mut self, action: Action) {
-        let Action { what, who, key, flags } = action;
+        let Action { kind, actor, key, flags } = action;
         let key = bytes(KEYS[usize::from(key) % KEYS.len()]);
-        if self.clients.is_empty() || what % 16 == 0 {
-            return self.begin(who, flags);
+        if self.clients.is_empty() || kind % 16 == 0 {
+            return self.begin(actor, flags);
         }
         // Prefer the most recently started clients, so that transactions tend to finish.
         let among = if flags < 0xf0 { 4 } else { self.clients.len() };
-        let who = self.clients.len() - 1 - usize::from(who) % self.clients.len().min(among);
-        match what % 16 {
-            2 => self.lock(who, &key, flags),
-            1 | 3..=5 => self.prewrite(who, &key, flags),
-            6 | 7 => self.commit(who, flags),
-            8 => self.give_up(who, flags),
+        let actor = self.clients.len() - 1 - usize::from(actor) % self.clients.len().min(among);
+        match kind % 16 {
+            2 => self.lock(actor, &key, flags),
+            1 | 3..=5 => self.prewrite(actor, &key, flags),
+            6 | 7 => self.commit(actor, flags),
+            8 => self.interrupt(actor, flags),
             9 | 10 => self.read(&key, flags),
             11 => self.scan(flags),
             12 => drop(self.resolve(&key, TimeStamp::ZERO, flags & 7 == 0)),
-            13 | 14 => self.send_again(who, flags),
+            13 | 14 => self.resend(actor, flags),
             _ if flags < 32 => self.collect_garbage(flags),
-            _ => self.commit(who, flags),
+            _ => self.commit(actor, flags),
         }
     }
 
-    fn begin(&mut self, who: u8, flags: u8) {
+    fn begin(&mut self, actor: u8, flags: u8) {
         let start_ts = self.now();
-        let mode = [Mode::TwoPhase, Mode::Async, Mode::Async, Mode::OnePhase][usize::from(who % 4)];
-        let is_pessimistic = who & 4 != 0;
+        let mode =
+            [Mode::TwoPhase, Mode::Async, Mode::Async, Mode::OnePhase][usize::from(actor % 4)];
+        let is_pessimistic = actor & 4 != 0;
         let index = self.clients.len();
         let mut mutations = Vec::new();
         for (at, key) in KEYS.iter().enumerate() {
             if flags & (1 << at) == 0 {
                 continue;
             }
-            let op = match (who >> 4).wrapping_add(flags >> 4).wrapping_add(at as u8) % 8 {
+            let op = match (actor >> 4).wrapping_add(flags >> 4).wrapping_add(at as u8) % 8 {
                 0 => MutationOp::Del,
                 1 => MutationOp::Lock,
                 2 => MutationOp::Insert,
@@ -136,7 +139,7 @@ impl World {
         if mutations.first().is_none_or(|first| first.op == MutationOp::CheckNotExists) {
             return;
         }
-        if who & 8 != 0 {
+        if actor & 8 != 0 {
             let writes = mutations.iter().filter(|m| m.op != MutationOp::CheckNotExists).count();
             mutations[..writes].reverse();
         }
@@ -153,8 +156,8 @@ impl World {
             commit_ts: None,
             fell_back: false,
             is_done: false,
-            told: None,
-            fate: None,
+            reported: None,
+            outcome: None,
             prewrites: Vec::new(),
             commits: Vec::new(),
             locks: Vec::new(),
@@ -162,8 +165,8 @@ impl World {
     }
 
     /// Makes a pessimistic transaction lock one of its keys.
-    fn lock(&mut self, who: usize, key: &Bytes, flags: u8) {
-        let client = &self.clients[who];
+    fn lock(&mut self, actor: usize, key: &Bytes, flags: u8) {
+        let client = &self.clients[actor];
         let is_open = !client.is_done && client.prewrites.is_empty();
         let next = client.keys().into_iter().find(|key| !client.locked.contains_key(key));
         let key = &if flags & 32 == 0 { key.clone() } else { next.unwrap_or(key.clone()) };
@@ -171,13 +174,13 @@ impl World {
             return;
         }
         let for_update_ts = ts(self.now());
-        let request = self.clients[who].lock(key, for_update_ts, flags & 1 == 0);
-        self.clients[who].locks.push(request.clone());
-        let answer = self.run(&request);
-        let client = &mut self.clients[who];
-        match answer {
-            Ok(answer) => {
-                let result = &answer.results[0];
+        let request = self.clients[actor].lock(key, for_update_ts, flags & 1 == 0);
+        self.clients[actor].locks.push(request.clone());
+        let response = self.run(&request);
+        let client = &mut self.clients[actor];
+        match response {
+            Ok(response) => {
+                let result = &response.results[0];
                 let at = for_update_ts.max(result.locked_with_conflict_ts).0;
                 client.locked.insert(key.clone(), Locked { at, value: result.value.clone() });
             }
@@ -191,8 +194,8 @@ impl World {
     }
 
     /// Makes a client prewrite one key, or all of its keys for 1PC.
-    fn prewrite(&mut self, who: usize, key: &Bytes, flags: u8) {
-        let client = &self.clients[who];
+    fn prewrite(&mut self, actor: usize, key: &Bytes, flags: u8) {
+        let client = &self.clients[actor];
         if client.is_done || (client.is_pessimistic && client.locked.len() < client.keys().len()) {
             return;
         }
@@ -206,36 +209,41 @@ impl World {
         }
         let request =
             Prewrite { is_retry: !client.prewrites.is_empty(), ..client.prewrite(mutations) };
-        self.clients[who].prewrites.push(request.clone());
+        self.clients[actor].prewrites.push(request.clone());
         if flags & 6 == 0 {
             // Delay the request. `resend` may deliver it much later.
             return;
         }
-        self.arrive();
-        let outcome = self.store.decide(&request).unwrap();
-        let is_answer_lost = flags & 24 == 0;
-        let asked_by = (!is_answer_lost).then_some((who, request));
-        let (changes, answer) = (outcome.changes, outcome.answer);
+        self.apply_pending();
+        let outcome = self.store.evaluate(&request).unwrap();
+        let is_response_lost = flags & 24 == 0;
+        let requester = (!is_response_lost).then_some((actor, request));
+        let (changes, response) = (outcome.changes, outcome.response);
         // Reads by other clients may run before the prewrite is applied.
-        self.on_its_way = Some(OnItsWay { changes, answer, asked_by });
+        self.pending = Some(PendingPrewrite { changes, response, requester });
         if flags & 1 == 0 {
-            self.arrive();
+            self.apply_pending();
         }
     }
 
     /// Delivers a prewrite response to its client.
-    fn prewritten(&mut self, who: usize, request: &Prewrite, answer: &PrewriteAnswer) {
+    fn handle_prewrite_response(
+        &mut self,
+        actor: usize,
+        request: &Prewrite,
+        response: &PrewriteResponse,
+    ) {
         let keys: Vec<Bytes> = request.mutations.iter().map(|m| m.key.clone()).collect();
-        let client = &mut self.clients[who];
-        if let Some(error) = answer.errors.first() {
+        let client = &mut self.clients[actor];
+        if let Some(error) = response.errors.first() {
             match error {
                 KeyError::Locked(lock) => {
                     let key = lock.key.clone();
-                    let is_over = self.clock.is_multiple_of(4);
-                    let _ = self.resolve(&key, TimeStamp::ZERO, is_over);
+                    let is_expired = self.clock.is_multiple_of(4);
+                    let _ = self.resolve(&key, TimeStamp::ZERO, is_expired);
                 }
                 KeyError::WriteConflict { .. } if !client.is_pessimistic => {
-                    (client.told, client.is_done) = (Some(None), true);
+                    (client.reported, client.is_done) = (Some(None), true);
                 }
                 _ => client.is_done = true,
             }
@@ -244,28 +252,32 @@ impl World {
         client.prewritten.extend(keys);
         match client.mode {
             Mode::TwoPhase => {}
-            Mode::Async if answer.min_commit_ts == TimeStamp::ZERO => client.fell_back = true,
-            Mode::Async => client.min_commit_ts = client.min_commit_ts.max(answer.min_commit_ts.0),
-            Mode::OnePhase if answer.one_pc_commit_ts == TimeStamp::ZERO => client.fell_back = true,
+            Mode::Async if response.min_commit_ts == TimeStamp::ZERO => client.fell_back = true,
+            Mode::Async => {
+                client.min_commit_ts = client.min_commit_ts.max(response.min_commit_ts.0)
+            }
+            Mode::OnePhase if response.one_pc_commit_ts == TimeStamp::ZERO => {
+                client.fell_back = true
+            }
             Mode::OnePhase => {
-                client.told = Some(Some(answer.one_pc_commit_ts.0));
+                client.reported = Some(Some(response.one_pc_commit_ts.0));
                 client.is_done = true;
             }
         }
         let is_complete = client.prewritten.len() == client.mutations.len();
         if is_complete && client.mode == Mode::Async && !client.fell_back {
-            client.told = Some(Some(client.min_commit_ts));
+            client.reported = Some(Some(client.min_commit_ts));
             client.is_done = true;
         }
     }
 
     /// Makes a client commit its primary, or another of its keys if the transaction is already
     /// committed.
-    fn commit(&mut self, who: usize, flags: u8) {
-        let client = &self.clients[who];
+    fn commit(&mut self, actor: usize, flags: u8) {
+        let client = &self.clients[actor];
         let primary = client.primary().clone();
         let start_ts = ts(client.start_ts);
-        if let Some(Some(commit_ts)) = client.told {
+        if let Some(Some(commit_ts)) = client.reported {
             if client.mode == Mode::OnePhase && !client.fell_back {
                 return;
             }
@@ -282,53 +294,53 @@ impl World {
         if client.is_done || !is_complete {
             return;
         }
-        if flags & 1 == 0 && self.clients[who].commit_ts.is_none() {
+        if flags & 1 == 0 && self.clients[actor].commit_ts.is_none() {
             // Fetch the commit timestamp now but commit in a later step, so that other clients can
             // run in between.
-            self.clients[who].commit_ts = Some(self.now());
+            self.clients[actor].commit_ts = Some(self.now());
             return;
         }
-        let commit_ts = self.clients[who].commit_ts.take();
+        let commit_ts = self.clients[actor].commit_ts.take();
         let commit_ts = ts(commit_ts.unwrap_or_else(|| self.now()));
         let request =
             Commit { keys: vec![primary], start_ts, commit_ts, missing_is_success: false };
-        self.clients[who].commits.push(request.clone());
-        let answer = self.run(&request);
-        let client = &mut self.clients[who];
-        match answer {
-            Ok(_) => (client.told, client.is_done) = (Some(Some(commit_ts.0)), true),
+        self.clients[actor].commits.push(request.clone());
+        let response = self.run(&request);
+        let client = &mut self.clients[actor];
+        match response {
+            Ok(_) => (client.reported, client.is_done) = (Some(Some(commit_ts.0)), true),
             Err(Error::Key(KeyError::CommitTsExpired { .. })) => {}
             Err(Error::Key(KeyError::TxnLockNotFound { .. })) => {
-                (client.told, client.is_done) = (Some(None), true);
+                (client.reported, client.is_done) = (Some(None), true);
             }
             Err(error) => panic!("{error}"),
         }
     }
 
     /// Makes a client crash, send a heartbeat, release its pessimistic locks or roll back.
-    fn give_up(&mut self, who: usize, flags: u8) {
-        let client = &self.clients[who];
+    fn interrupt(&mut self, actor: usize, flags: u8) {
+        let client = &self.clients[actor];
         if client.is_done {
             return;
         }
         let (keys, start_ts) = (client.keys(), ts(client.start_ts));
         match flags % 4 {
-            0 => self.clients[who].is_done = true,
+            0 => self.clients[actor].is_done = true,
             1 => {
                 let primary = client.primary().clone();
                 let _ = self.run(&TxnHeartBeat { primary, start_ts, advise_ttl: 5 });
             }
             2 if client.is_pessimistic && client.prewrites.is_empty() => {
-                self.clients[who].locked.clear();
+                self.clients[actor].locked.clear();
                 let for_update_ts = ts(self.clock);
                 self.run(&PessimisticRollback { keys, start_ts, for_update_ts }).unwrap();
             }
             _ => {
-                self.clients[who].is_done = true;
+                self.clients[actor].is_done = true;
                 // The rollback can fail, because a resolver may have found all keys prewritten and
                 // committed the transaction.
                 if self.run(&BatchRollback { keys, start_ts }).is_ok() {
-                    self.clients[who].told = Some(None);
+                    self.clients[actor].reported = Some(None);
                 }
             }
         }
@@ -347,11 +359,11 @@ impl World {
         for _ in 0..4 {
             let read = Read { resolved: &resolved, committed: &committed, ..Read::at(ts(at)) };
             if self.store.memory.check_key(key, &read).is_err() {
-                self.arrive();
+                self.apply_pending();
                 continue;
             }
             match read.get(self.store.snapshot().as_ref(), key) {
-                Ok(value) => return self.reads.push(Seen { key: key.clone(), at, value }),
+                Ok(value) => return self.reads.push(ObservedRead { key: key.clone(), at, value }),
                 Err(Error::Key(KeyError::Locked(lock))) if flags & 1 == 0 => {
                     let Some(status) = self.resolve(key, ts(at), flags & 14 == 0) else { return };
                     let lock_ts = lock.start_ts.0;
@@ -382,7 +394,7 @@ impl World {
                 Ok(pair) => {
                     names.push(pair.key.clone());
                     let value = Some(pair.value.clone());
-                    self.reads.push(Seen { key: pair.key.clone(), at, value });
+                    self.reads.push(ObservedRead { key: pair.key.clone(), at, value });
                 }
                 Err(KeyError::Locked(lock)) => names.push(lock.key.clone()),
                 Err(error) => panic!("{error}"),
@@ -391,7 +403,7 @@ impl World {
         assert!(if options.reverse { names.is_sorted_by(|a, b| a > b) } else { names.is_sorted() });
         for key in KEYS.map(bytes) {
             if range.contains(&key) && !names.contains(&key) {
-                self.reads.push(Seen { key, at, value: None });
+                self.reads.push(ObservedRead { key, at, value: None });
             }
         }
     }
@@ -399,15 +411,15 @@ impl World {
     /// Resolves the lock on `key` as another client would, by checking its primary and applying the
     /// outcome. Returns `None` if there is no lock, or if the caller must wait because the primary
     /// is not prewritten yet.
-    fn resolve(&mut self, key: &Bytes, caller: TimeStamp, is_over: bool) -> Option<TxnStatus> {
-        self.arrive();
+    fn resolve(&mut self, key: &Bytes, caller: TimeStamp, is_expired: bool) -> Option<TxnStatus> {
+        self.apply_pending();
         let lock = self.store.lock(key)?;
         let mut check = CheckTxnStatus {
             primary: lock.primary.clone(),
             lock_ts: lock.start_ts,
             caller_start_ts: caller,
-            current_ts: if is_over { TimeStamp::MAX } else { ts(self.clock) },
-            rollback_if_not_exist: is_over,
+            current_ts: if is_expired { TimeStamp::MAX } else { ts(self.clock) },
+            rollback_if_not_exist: is_expired,
             resolving_pessimistic_lock: lock.is_pessimistic(),
             verify_is_primary: true,
             ..CheckTxnStatus::default()
@@ -421,10 +433,10 @@ impl World {
             match &status.lock {
                 None => break status,
                 Some(primary)
-                    if primary.use_async_commit && is_over && !check.force_sync_commit =>
+                    if primary.use_async_commit && is_expired && !check.force_sync_commit =>
                 {
                     let secondaries = primary.secondaries.clone();
-                    match self.ask_secondaries(lock.start_ts, secondaries) {
+                    match self.check_secondaries(lock.start_ts, secondaries) {
                         Secondaries::NotAsync => check.force_sync_commit = true,
                         Secondaries::Decided(at) => {
                             let all_are_locked = at.1;
@@ -449,25 +461,25 @@ impl World {
     }
 
     /// Checks the secondaries of an async-commit transaction one at a time.
-    fn ask_secondaries(&mut self, start_ts: TimeStamp, keys: Vec<Bytes>) -> Secondaries {
+    fn check_secondaries(&mut self, start_ts: TimeStamp, keys: Vec<Bytes>) -> Secondaries {
         let mut min_commit_ts = TimeStamp::ZERO;
         for key in keys {
             let keys = vec![key];
-            let answer = self.run(&CheckSecondaryLocks { keys, start_ts }).unwrap();
-            match answer.locks.first() {
+            let response = self.run(&CheckSecondaryLocks { keys, start_ts }).unwrap();
+            match response.locks.first() {
                 Some(lock) if lock.use_async_commit => {
                     min_commit_ts = min_commit_ts.max(lock.min_commit_ts);
                 }
                 Some(_) => return Secondaries::NotAsync,
-                None => return Secondaries::Decided((answer.commit_ts, false)),
+                None => return Secondaries::Decided((response.commit_ts, false)),
             }
         }
         Secondaries::Decided((min_commit_ts, true))
     }
 
     /// Delivers one of the client's earlier requests again.
-    fn send_again(&mut self, who: usize, flags: u8) {
-        let client = &self.clients[who];
+    fn resend(&mut self, actor: usize, flags: u8) {
+        let client = &self.clients[actor];
         if client.start_ts <= self.safe_point {
             // GC may have removed this transaction's records. A real store rejects such requests
             // with its safe point check.
@@ -479,13 +491,13 @@ impl World {
                 let Some(index) = pick(client.prewrites.len()) else { return };
                 let request = Prewrite { is_retry: true, ..client.prewrites[index].clone() };
                 // The response is discarded.
-                let answer = self.run(&request).unwrap();
-                self.store.memory.release(&answer.memory_locks);
+                let response = self.run(&request).unwrap();
+                self.store.memory.release(&response.memory_locks);
             }
             2 => {
                 let Some(index) = pick(client.commits.len()) else { return };
                 let request = client.commits[index].clone();
-                if matches!(client.told, Some(Some(at)) if at == request.commit_ts.0) {
+                if matches!(client.reported, Some(Some(at)) if at == request.commit_ts.0) {
                     self.run(&request).unwrap();
                 }
             }
@@ -500,7 +512,7 @@ impl World {
     /// Advances the safe point, resolves all transactions at or below it, and runs GC.
     fn collect_garbage(&mut self, flags: u8) {
         let safe_point = self.clock.saturating_sub(u64::from(flags % 16) + 4).max(self.safe_point);
-        self.end_all(safe_point);
+        self.resolve_all(safe_point);
         self.safe_point = safe_point;
         let snapshot = self.store.snapshot();
         let point = ts(safe_point);
@@ -519,52 +531,60 @@ impl World {
     }
 
     /// Resolves every transaction that started at or before `until`, and records its outcome.
-    fn end_all(&mut self, until: u64) {
-        self.arrive();
-        let is_meant = |lock: &Lock| lock.start_ts.0 <= until;
+    fn resolve_all(&mut self, until: u64) {
+        self.apply_pending();
+        let filter = |lock: &Lock| lock.start_ts.0 <= until;
         loop {
             let snapshot = self.store.snapshot();
-            let (found, _) = find_locks(snapshot.as_ref(), &KeyRange::all(), is_meant, 1).unwrap();
+            let (found, _) = find_locks(snapshot.as_ref(), &KeyRange::all(), filter, 1).unwrap();
             let Some((key, lock)) = found.into_iter().next() else { break };
-            self.resolve(&key, TimeStamp::ZERO, true).expect("an expired lock should be resolvable");
-            assert_ne!(self.store.lock(&key), Some(lock), "the lock on {key:?} should have been resolved");
+            self.resolve(&key, TimeStamp::ZERO, true)
+                .expect("an expired lock should be resolvable");
+            assert_ne!(
+                self.store.lock(&key),
+                Some(lock),
+                "the lock on {key:?} should have been resolved"
+            );
         }
         for index in 0..self.clients.len() {
-            if self.clients[index].start_ts <= until && self.clients[index].fate.is_none() {
+            if self.clients[index].start_ts <= until && self.clients[index].outcome.is_none() {
                 self.clients[index].is_done = true;
-                let fate = self.fate(&self.clients[index]);
-                self.clients[index].fate = Some(fate);
+                let outcome = self.outcome(&self.clients[index]);
+                self.clients[index].outcome = Some(outcome);
             }
         }
     }
 
     /// Returns a transaction's commit timestamp according to its write records. Asserts that all
     /// its keys agree.
-    fn fate(&self, client: &Client) -> Option<u64> {
+    fn outcome(&self, client: &Client) -> Option<u64> {
         let snapshot = self.store.snapshot();
         let mut reader = Reader::new(snapshot.as_ref());
-        let mut fates = client.keys().into_iter().map(|key| {
+        let mut outcomes = client.keys().into_iter().map(|key| {
             let record = reader.txn_record(&Key::new(key), ts(client.start_ts)).unwrap();
             record.commit_ts().map(|ts| ts.0)
         });
-        let fate = fates.next().flatten();
-        assert!(fates.all(|other| other == fate), "transaction is partially committed: {client:#?}");
-        fate
+        let outcome = outcomes.next().flatten();
+        assert!(
+            outcomes.all(|other| other == outcome),
+            "transaction is partially committed: {client:#?}"
+        );
+        outcome
     }
 
     /// Resolves all transactions and checks the history against the oracle.
     pub(crate) fn finish(mut self) {
         let end = self.now();
-        self.end_all(end);
-        assert_eq!(self.store.len(Family::Lock), 0);
+        self.resolve_all(end);
+        assert_eq!(self.store.len(ColumnFamily::Lock), 0);
         assert!(self.store.memory.is_empty());
         for key in KEYS.map(bytes) {
-            let value = self.store.got(&key, end);
-            self.reads.push(Seen { key, at: end, value });
+            let value = self.store.must_get(&key, end);
+            self.reads.push(ObservedRead { key, at: end, value });
         }
         let oracle = Oracle::new(&self.clients);
-        oracle.judge_reads(&self.reads);
-        oracle.judge_clients(&self.clients);
+        oracle.check_reads(&self.reads);
+        oracle.check_clients(&self.clients);
     }
 }
 

@@ -25,10 +25,10 @@ pub(crate) struct Plan {
     /// The keys to write. The first is the primary.
     pub(crate) writes: &'static [usize],
     /// A bitmask of the keys in `writes` that are locked but not changed.
-    pub(crate) leaves: u8,
+    pub(crate) lock_only: u8,
     /// Sets `max_commit_ts` to just after the start timestamp, so that any later read forces a
     /// fallback to 2PC.
-    pub(crate) is_hasty: bool,
+    pub(crate) has_tight_max_commit_ts: bool,
     /// Takes a pessimistic lock on the primary before writing. The other keys are protected only if
     /// all their writers lock the same primary.
     pub(crate) is_pessimistic: bool,
@@ -36,15 +36,22 @@ pub(crate) struct Plan {
 
 impl Plan {
     const fn new(mode: Mode, reads: &'static [usize], writes: &'static [usize]) -> Plan {
-        Plan { mode, reads, writes, leaves: 0, is_hasty: false, is_pessimistic: false }
+        Plan {
+            mode,
+            reads,
+            writes,
+            lock_only: 0,
+            has_tight_max_commit_ts: false,
+            is_pessimistic: false,
+        }
     }
 
-    const fn leaves(self, key: usize) -> Plan {
-        Plan { leaves: 1 << key, ..self }
+    const fn lock_only(self, key: usize) -> Plan {
+        Plan { lock_only: 1 << key, ..self }
     }
 
-    const fn hasty(self) -> Plan {
-        Plan { is_hasty: true, ..self }
+    const fn tight_max_commit_ts(self) -> Plan {
+        Plan { has_tight_max_commit_ts: true, ..self }
     }
 
     const fn pessimistic(self) -> Plan {
@@ -76,8 +83,8 @@ pub(crate) const SCENARIOS: &[(&str, [Plan; 3])] = &[
     (
         "commits that fall back",
         [
-            Plan::new(Async, &[], &[A, B]).hasty(),
-            Plan::new(OnePhase, &[B], &[B, C]).hasty(),
+            Plan::new(Async, &[], &[A, B]).tight_max_commit_ts(),
+            Plan::new(OnePhase, &[B], &[B, C]).tight_max_commit_ts(),
             Plan::new(TwoPhase, &[A, B], &[C]),
         ],
     ),
@@ -92,8 +99,8 @@ pub(crate) const SCENARIOS: &[(&str, [Plan; 3])] = &[
     (
         "write skew",
         [
-            Plan::new(TwoPhase, &[A, B], &[A, B]).leaves(B),
-            Plan::new(Async, &[A, B], &[B, A]).leaves(A),
+            Plan::new(TwoPhase, &[A, B], &[A, B]).lock_only(B),
+            Plan::new(Async, &[A, B], &[B, A]).lock_only(A),
             Plan::new(TwoPhase, &[A, B], &[C]),
         ],
     ),

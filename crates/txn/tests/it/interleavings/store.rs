@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use engine::Family;
+use engine::ColumnFamily;
 use txn::{
     Error, KeyError, Lock, Read, Write, WriteKind,
     commands::{
@@ -60,7 +60,7 @@ pub(crate) enum Request {
     },
     /// A CheckTxnStatus from a client that encountered an expired lock. If that lock was
     /// pessimistic, the client only wants it removed.
-    End {
+    CheckExpired {
         start: Ts,
         primary: usize,
         force_sync: bool,
@@ -90,7 +90,7 @@ pub(crate) enum Request {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     /// The result of a read, as the index of the plan that wrote the value.
     Value(Option<usize>),
     /// Another transaction's lock blocked the request.
@@ -101,14 +101,14 @@ pub(crate) enum Answer {
     /// The transaction committed at this timestamp.
     Committed(Ts),
     /// The transaction was rolled back, or must abort because of a write conflict.
-    Lost,
+    Aborted,
     /// The request needs a newer timestamp. Either a commit was below `min_commit_ts`, or a
     /// pessimistic lock found a newer version.
     Expired,
     /// The transaction's pessimistic lock is missing.
     Unlocked,
     /// The lock still exists. Carries its async-commit flag and its `min_commit_ts`.
-    UnderWay {
+    InFlight {
         is_async: bool,
         min_commit: Ts,
     },
@@ -128,7 +128,7 @@ impl Request {
             | Request::CheckSecondary { key, .. }
             | Request::Resolve { key, .. }
             | Request::Lock { primary: key, .. }
-            | Request::End { primary: key, .. }
+            | Request::CheckExpired { primary: key, .. }
             | Request::Cleanup { primary: key, .. }
             | Request::Push { primary: key, .. } => 1 << key,
         }
@@ -156,22 +156,22 @@ impl KeyState {
     }
 }
 
-type Outcome = (Answer, [u32; 3], Ts);
+type Outcome = (Response, [u32; 3], Ts);
 
 /// All key states seen so far, and the cached results of requests on them.
 pub(crate) struct Stores {
     plans: [Plan; 3],
     states: Vec<KeyState>,
     /// Maps a key's raw records to its state ID.
-    numbers: HashMap<Vec<(Cf, Bytes, Bytes)>, u32>,
+    state_ids: HashMap<Vec<(Cf, Bytes, Bytes)>, u32>,
     outcomes: Map<(Request, [u32; 3], Ts), Outcome>,
 }
 
 impl Stores {
     pub(crate) fn new(plans: [Plan; 3]) -> Stores {
         // State 0 is the empty key, in which every key starts.
-        let numbers = HashMap::from([(Vec::new(), 0)]);
-        Stores { plans, states: vec![KeyState::default()], numbers, outcomes: Map::default() }
+        let state_ids = HashMap::from([(Vec::new(), 0)]);
+        Stores { plans, states: vec![KeyState::default()], state_ids, outcomes: Map::default() }
     }
 
     pub(crate) fn state(&self, number: u32) -> &KeyState {
@@ -196,11 +196,11 @@ impl Stores {
                 outcome
             }
         };
-        let (answer, after, max_ts) = outcome;
+        let (response, after, max_ts) = outcome;
         let keys = std::array::from_fn(|key| {
             if request.keys() & 1 << key == 0 { keys[key] } else { after[key] }
         });
-        (answer, keys, max_ts)
+        (response, keys, max_ts)
     }
 
     /// Executes `request` on a fresh store that contains only the given key states.
@@ -213,28 +213,28 @@ impl Stores {
                 records.map(|(cf, key, value)| Modify::Put { cf, key, value }).collect();
             store.apply(&puts);
         }
-        let answer = self.answer(&mut store, request);
+        let response = self.handle(&mut store, request);
         assert!(store.memory.is_empty(), "the request left an in-memory lock behind");
         let mut after: [Vec<_>; 3] = Default::default();
         for (family, stored, value) in store.all() {
             let (cf, encoded) = match family {
-                Family::Lock => (Cf::Lock, &stored[..]),
-                Family::Write => (Cf::Write, split_version(&stored).unwrap().0),
+                ColumnFamily::Lock => (Cf::Lock, &stored[..]),
+                ColumnFamily::Write => (Cf::Write, split_version(&stored).unwrap().0),
                 _ => panic!("unexpected value in the default column family"),
             };
             let user = key::decode_exact(encoded).unwrap();
-            let place = KEYS.iter().position(|key| key.as_bytes() == &user[..]).unwrap();
-            after[place].push((cf, stored.clone(), value));
+            let index = KEYS.iter().position(|key| key.as_bytes() == &user[..]).unwrap();
+            after[index].push((cf, stored.clone(), value));
         }
-        (answer, after.map(|records| self.number(records)), small(store.memory.max_ts()))
+        (response, after.map(|records| self.intern(records)), compact_ts(store.memory.max_ts()))
     }
 
-    fn number(&mut self, records: Vec<(Cf, Bytes, Bytes)>) -> u32 {
-        if let Some(number) = self.numbers.get(&records) {
+    fn intern(&mut self, records: Vec<(Cf, Bytes, Bytes)>) -> u32 {
+        if let Some(number) = self.state_ids.get(&records) {
             return *number;
         }
         let number = self.states.len() as u32;
-        self.numbers.insert(records.clone(), number);
+        self.state_ids.insert(records.clone(), number);
         let mut state = KeyState::default();
         for (cf, stored, value) in &records {
             if *cf == Cf::Lock {
@@ -244,14 +244,14 @@ impl Stores {
             let write = Write::decode(value).unwrap();
             if write.kind != WriteKind::Rollback {
                 let commit_ts = split_version(stored).unwrap().1;
-                state.commits.push((small(commit_ts), small(write.start_ts)));
+                state.commits.push((compact_ts(commit_ts), compact_ts(write.start_ts)));
             }
         }
         self.states.push(KeyState { records, ..state });
         number
     }
 
-    fn answer(&self, store: &mut Store, request: Request) -> Answer {
+    fn handle(&self, store: &mut Store, request: Request) -> Response {
         match request {
             Request::Get { key, at, resolved } => {
                 let at = ts(at.into());
@@ -259,8 +259,8 @@ impl Stores {
                 store.memory.raise_max_ts(at);
                 let read = Read { resolved: &resolved, ..Read::at(at) };
                 match read.get(&*store.snapshot(), &name(key)) {
-                    Ok(value) => Answer::Value(value.map(|value| usize::from(value[0]))),
-                    Err(Error::Key(KeyError::Locked(_))) => Answer::Locked,
+                    Ok(value) => Response::Value(value.map(|value| usize::from(value[0]))),
+                    Err(Error::Key(KeyError::Locked(_))) => Response::Locked,
                     Err(error) => panic!("{error}"),
                 }
             }
@@ -273,19 +273,19 @@ impl Stores {
                     ttl: 1,
                     ..PessimisticLock::default()
                 };
-                run(store, &command, |_| Answer::Done)
+                run(store, &command, |_| Response::Done)
             }
             Request::Prewrite { txn, start, for_update, keys } => {
                 let command = prewrite(&self.plans[txn], (txn, start, for_update), keys);
-                let mut answer = store.prewrite(&command);
-                match answer.errors.pop() {
-                    None if answer.one_pc_commit_ts != TimeStamp::ZERO => {
-                        Answer::Committed(small(answer.one_pc_commit_ts))
+                let mut response = store.prewrite(&command);
+                match response.errors.pop() {
+                    None if response.one_pc_commit_ts != TimeStamp::ZERO => {
+                        Response::Committed(compact_ts(response.one_pc_commit_ts))
                     }
-                    None => Answer::Prewritten(small(answer.min_commit_ts)),
-                    Some(KeyError::Locked(_)) => Answer::Locked,
-                    Some(KeyError::WriteConflict { .. }) => Answer::Lost,
-                    Some(KeyError::PessimisticLockNotFound { .. }) => Answer::Unlocked,
+                    None => Response::Prewritten(compact_ts(response.min_commit_ts)),
+                    Some(KeyError::Locked(_)) => Response::Locked,
+                    Some(KeyError::WriteConflict { .. }) => Response::Aborted,
+                    Some(KeyError::PessimisticLockNotFound { .. }) => Response::Unlocked,
                     Some(error) => panic!("{error}"),
                 }
             }
@@ -296,20 +296,20 @@ impl Stores {
                     commit_ts: ts(commit.into()),
                     missing_is_success: false,
                 };
-                run(store, &command, |at| Answer::Committed(small(at)))
+                run(store, &command, |at| Response::Committed(compact_ts(at)))
             }
             Request::Rollback { start, key } => {
                 let command = BatchRollback { keys: vec![name(key)], start_ts: ts(start.into()) };
-                run(store, &command, |()| Answer::Lost)
+                run(store, &command, |()| Response::Aborted)
             }
             Request::Cleanup { start, primary } => {
                 let (key, start_ts) = (name(primary), ts(start.into()));
                 let command = Cleanup { key, start_ts, current_ts: TimeStamp::ZERO };
                 run(store, &command, |at| {
-                    at.map_or(Answer::Lost, |at| Answer::Committed(small(at)))
+                    at.map_or(Response::Aborted, |at| Response::Committed(compact_ts(at)))
                 })
             }
-            Request::End { start, primary, force_sync, was_pessimistic } => {
+            Request::CheckExpired { start, primary, force_sync, was_pessimistic } => {
                 let command = CheckTxnStatus {
                     primary: name(primary),
                     lock_ts: ts(start.into()),
@@ -322,14 +322,14 @@ impl Stores {
                 };
                 use TxnAction::{LockNotExistDoNothing, TtlExpirePessimisticRollback};
                 run(store, &command, |status| match (status.lock, status.commit_ts) {
-                    (Some(lock), _) => Answer::UnderWay {
+                    (Some(lock), _) => Response::InFlight {
                         is_async: lock.use_async_commit,
-                        min_commit: small(lock.min_commit_ts),
+                        min_commit: compact_ts(lock.min_commit_ts),
                     },
-                    _ if status.action == TtlExpirePessimisticRollback => Answer::Done,
-                    _ if status.action == LockNotExistDoNothing => Answer::Done,
-                    (None, TimeStamp::ZERO) => Answer::Lost,
-                    (None, at) => Answer::Committed(small(at)),
+                    _ if status.action == TtlExpirePessimisticRollback => Response::Done,
+                    _ if status.action == LockNotExistDoNothing => Response::Done,
+                    (None, TimeStamp::ZERO) => Response::Aborted,
+                    (None, at) => Response::Committed(compact_ts(at)),
                 })
             }
             Request::Push { start, primary, caller } => {
@@ -342,25 +342,25 @@ impl Stores {
                     ..CheckTxnStatus::default()
                 };
                 run(store, &command, |status| match status.action {
-                    TxnAction::MinCommitTsPushed => Answer::Pushed,
-                    _ => Answer::Done,
+                    TxnAction::MinCommitTsPushed => Response::Pushed,
+                    _ => Response::Done,
                 })
             }
             Request::CheckSecondary { start, key } => {
                 let command =
                     CheckSecondaryLocks { keys: vec![name(key)], start_ts: ts(start.into()) };
                 run(store, &command, |found| match (found.locks.first(), found.commit_ts) {
-                    (Some(lock), _) => Answer::UnderWay {
+                    (Some(lock), _) => Response::InFlight {
                         is_async: lock.use_async_commit,
-                        min_commit: small(lock.min_commit_ts),
+                        min_commit: compact_ts(lock.min_commit_ts),
                     },
-                    (None, TimeStamp::ZERO) => Answer::Lost,
-                    (None, at) => Answer::Committed(small(at)),
+                    (None, TimeStamp::ZERO) => Response::Aborted,
+                    (None, at) => Response::Committed(compact_ts(at)),
                 })
             }
             Request::Resolve { start, commit, key } => {
                 let txns = [(ts(start.into()), ts(commit.into()))].into();
-                run(store, &ResolveLocks { keys: vec![name(key)], txns }, |_| Answer::Done)
+                run(store, &ResolveLocks { keys: vec![name(key)], txns }, |_| Response::Done)
             }
         }
     }
@@ -370,21 +370,21 @@ impl Stores {
 fn run<C: Command>(
     store: &mut Store,
     command: &C,
-    answer: impl FnOnce(C::Answer) -> Answer,
-) -> Answer {
+    to_response: impl FnOnce(C::Response) -> Response,
+) -> Response {
     match store.run(command) {
-        Ok(said) => answer(said),
+        Ok(result) => to_response(result),
         Err(Error::Key(error)) => match error {
-            KeyError::CommitTsExpired { .. } => Answer::Expired,
-            KeyError::WriteConflict { .. } => Answer::Expired,
-            KeyError::Locked(_) => Answer::Locked,
+            KeyError::CommitTsExpired { .. } => Response::Expired,
+            KeyError::WriteConflict { .. } => Response::Expired,
+            KeyError::Locked(_) => Response::Locked,
             KeyError::TxnLockNotFound { .. } | KeyError::PessimisticLockRolledBack { .. } => {
-                Answer::Lost
+                Response::Aborted
             }
             // A delayed lock request arrived after the transaction had prewritten the key.
-            KeyError::InvalidRequest(_) => Answer::Done,
-            KeyError::Committed { commit_ts, .. } => Answer::Committed(small(commit_ts)),
-            KeyError::TxnNotFound { .. } => Answer::Done,
+            KeyError::InvalidRequest(_) => Response::Done,
+            KeyError::Committed { commit_ts, .. } => Response::Committed(compact_ts(commit_ts)),
+            KeyError::TxnNotFound { .. } => Response::Done,
             error => panic!("{error}"),
         },
         Err(error) => panic!("{error}"),
@@ -397,7 +397,7 @@ fn prewrite(plan: &Plan, (txn, start, for_update): (usize, Ts, Ts), keys: u8) ->
     let value = [txn as u8];
     let is_locked = |key| plan.is_pessimistic && key == plan.writes[0];
     let mutation = |&key: &usize| Mutation {
-        op: if plan.leaves & 1 << key == 0 { MutationOp::Put } else { MutationOp::Lock },
+        op: if plan.lock_only & 1 << key == 0 { MutationOp::Put } else { MutationOp::Lock },
         key: name(key),
         value: bytes(value),
         pessimistic: match is_locked(key) {
@@ -406,15 +406,15 @@ fn prewrite(plan: &Plan, (txn, start, for_update): (usize, Ts, Ts), keys: u8) ->
         },
         ..Mutation::default()
     };
-    let is_meant = |key: &&usize| keys & 1 << **key != 0;
+    let is_selected = |key: &&usize| keys & 1 << **key != 0;
     Prewrite {
-        mutations: plan.writes.iter().filter(is_meant).map(mutation).collect(),
+        mutations: plan.writes.iter().filter(is_selected).map(mutation).collect(),
         primary: name(plan.writes[0]),
         start_ts,
         for_update_ts: ts(for_update.into()),
         lock_ttl: 1,
         min_commit_ts: next,
-        max_commit_ts: if plan.is_hasty { next } else { TimeStamp::ZERO },
+        max_commit_ts: if plan.has_tight_max_commit_ts { next } else { TimeStamp::ZERO },
         use_async_commit: plan.mode == Mode::Async,
         try_one_pc: plan.mode == Mode::OnePhase,
         secondaries: plan.writes[1..].iter().map(|&key| name(key)).collect(),
@@ -426,6 +426,6 @@ fn name(key: usize) -> Bytes {
     bytes(KEYS[key])
 }
 
-fn small(ts: TimeStamp) -> Ts {
+fn compact_ts(ts: TimeStamp) -> Ts {
     ts.0.try_into().expect("timestamps in a search should fit in a u8")
 }

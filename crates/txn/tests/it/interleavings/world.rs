@@ -14,7 +14,7 @@ use std::fmt;
 
 use super::{
     plan::{KEYS, Mode, Plan},
-    store::{Answer, Request, Stores, Ts},
+    store::{Request, Response, Stores, Ts},
 };
 
 /// The fault budget that allows any number of faults.
@@ -31,7 +31,7 @@ pub(crate) enum Phase {
     /// All keys are prewritten, and the client is fetching a commit timestamp.
     Timestamp,
     Commits,
-    Over,
+    Finished,
 }
 
 /// The state of one client.
@@ -42,38 +42,38 @@ pub(crate) struct Client {
     pub(crate) for_update: Ts,
     phase: Phase,
     /// A bitmask of the keys that have been acknowledged in the current phase.
-    heard: u8,
+    acked: u8,
     min_commit: Ts,
     fell_back: bool,
     commit: Ts,
     /// True if the client is rolling back its locks.
-    gives_up: bool,
+    is_aborting: bool,
     /// A bitmask of the transactions whose locks this client has pushed and may bypass.
-    passes: u8,
+    bypassed: u8,
     /// For each key that the client has read, the transaction that wrote the value, if any.
     pub(crate) seen: [Option<Option<u8>>; 3],
     /// The outcome reported to the application: the commit timestamp, or zero for an abort.
-    pub(crate) told: Option<Ts>,
+    pub(crate) reported: Option<Ts>,
 }
 
 /// The progress that lock resolvers have made on a transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Finding {
+pub(crate) struct ResolverState {
     /// True if the primary has an async-commit lock, so the secondaries must be checked.
-    asked: bool,
+    checks_secondaries: bool,
     /// A bitmask of the keys that were found locked.
     locked: u8,
     min_commit: Ts,
     /// True if a key has a lock without async commit, so the transaction fell back to 2PC.
     force_sync: bool,
     /// The outcome, once known: the commit timestamp, or zero for a rollback.
-    pub(crate) fate: Option<Ts>,
+    pub(crate) outcome: Option<Ts>,
 }
 
-impl Finding {
+impl ResolverState {
     /// Creates the resolver state for a transaction whose outcome is known.
-    fn of(fate: Ts) -> Finding {
-        Finding { fate: Some(fate), ..Finding::default() }
+    fn of(outcome: Ts) -> ResolverState {
+        ResolverState { outcome: Some(outcome), ..ResolverState::default() }
     }
 }
 
@@ -85,32 +85,33 @@ pub(crate) struct State {
     max_ts: [Ts; 3],
     now: Ts,
     pub(crate) clients: [Client; 3],
-    pub(crate) findings: [Finding; 3],
+    pub(crate) resolvers: [ResolverState; 3],
     /// The number of faults that may still occur.
-    trouble: u8,
+    fault_budget: u8,
 }
 
 impl State {
-    pub(crate) fn new(trouble: u8) -> State {
+    pub(crate) fn new(fault_budget: u8) -> State {
         State {
             keys: [0; 3],
             max_ts: [0; 3],
             now: 0,
             clients: Default::default(),
-            findings: Default::default(),
-            trouble,
+            resolvers: Default::default(),
+            fault_budget,
         }
     }
 
-    fn with_less_trouble(&self, cost: u8) -> State {
-        let is_unbounded = self.trouble == UNBOUNDED;
-        let trouble = if is_unbounded { UNBOUNDED } else { self.trouble.saturating_sub(cost) };
-        State { trouble, ..*self }
+    fn spend_faults(&self, cost: u8) -> State {
+        let is_unbounded = self.fault_budget == UNBOUNDED;
+        let fault_budget =
+            if is_unbounded { UNBOUNDED } else { self.fault_budget.saturating_sub(cost) };
+        State { fault_budget, ..*self }
     }
 
     /// Returns true if the states differ in anything other than the fault budget.
     fn differs_from(&self, other: &State) -> bool {
-        State { trouble: self.trouble, ..*other } != *self
+        State { fault_budget: self.fault_budget, ..*other } != *self
     }
 }
 
@@ -119,25 +120,29 @@ impl State {
 pub(crate) enum Step {
     Begins(usize),
     /// A client sends a request and receives the response.
-    Asks(usize, Request, Answer),
+    Call(usize, Request, Response),
     /// A client's request is delivered, but the response is lost.
-    Unheard(Request, Answer),
-    TakesTimestamp(usize),
-    GivesUp(usize),
+    LostResponse(Request, Response),
+    FetchesCommitTs(usize),
+    Aborts(usize),
     /// A lock resolver sends a request and receives the response.
-    Resolver(Request, Answer),
+    Resolver(Request, Response),
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Step::Begins(txn) => write!(f, "client {txn} begins"),
-            Step::Asks(txn, request, answer) => write!(f, "client {txn}: {request:?} → {answer:?}"),
-            Step::Unheard(request, answer) => write!(f, "response lost: {request:?} → {answer:?}"),
-            Step::TakesTimestamp(txn) => write!(f, "client {txn} fetches a commit timestamp"),
-            Step::GivesUp(txn) => write!(f, "client {txn} aborts"),
-            Step::Resolver(request, answer) => {
-                write!(f, "resolver: {request:?} → {answer:?}")
+            Step::Call(txn, request, response) => {
+                write!(f, "client {txn}: {request:?} → {response:?}")
+            }
+            Step::LostResponse(request, response) => {
+                write!(f, "response lost: {request:?} → {response:?}")
+            }
+            Step::FetchesCommitTs(txn) => write!(f, "client {txn} fetches a commit timestamp"),
+            Step::Aborts(txn) => write!(f, "client {txn} aborts"),
+            Step::Resolver(request, response) => {
+                write!(f, "resolver: {request:?} → {response:?}")
             }
         }
     }
@@ -167,15 +172,15 @@ impl World {
 
     /// Delivers `request` to the store that holds `key`. Returns the response and the resulting
     /// state.
-    fn send(&mut self, state: &State, key: usize, request: Request) -> (Answer, State) {
+    fn send(&mut self, state: &State, key: usize, request: Request) -> (Response, State) {
         let mut after = *state;
         let max_ts = &mut after.max_ts[self.store_of[key]];
-        let (answer, keys, seen) = self.stores.run(request, state.keys, *max_ts);
+        let (response, keys, seen) = self.stores.run(request, state.keys, *max_ts);
         if self.needs_max_ts {
             *max_ts = seen;
         }
         after.keys = keys;
-        (answer, after)
+        (response, after)
     }
 
     /// Returns all possible next steps that change the state.
@@ -185,30 +190,33 @@ impl World {
     /// forever if its client crashed.
     pub(crate) fn steps(&mut self, state: &State) -> Result<Vec<(Step, State)>, String> {
         let mut steps = Vec::with_capacity(32);
-        for who in 0..self.plans.len() {
-            self.client(state, who, &mut steps);
+        for client_idx in 0..self.plans.len() {
+            self.client(state, client_idx, &mut steps);
         }
         steps.retain(|(_, after)| after != state);
-        let is_calm = steps.is_empty();
-        for who in 0..self.plans.len() {
-            let start = state.clients[who].start;
+        let is_quiescent = steps.is_empty();
+        for client_idx in 0..self.plans.len() {
+            let start = state.clients[client_idx].start;
             if start == 0 {
                 continue;
             }
             let before = steps.len();
-            let begun = state.findings[who] != Finding::default();
-            let is_free = begun || is_calm;
-            self.resolver(&state.with_less_trouble(u8::from(!is_free)), who, &mut steps);
+            let begun = state.resolvers[client_idx] != ResolverState::default();
+            let is_free = begun || is_quiescent;
+            self.resolver(&state.spend_faults(u8::from(!is_free)), client_idx, &mut steps);
             if !steps[before..].iter().any(|(_, after)| state.differs_from(after))
                 && let Some(key) = state.keys.iter().position(|key| self.has_lock(*key, start))
             {
-                return Err(format!("key {} stays locked forever if client {who} crashes", KEYS[key]));
+                return Err(format!(
+                    "key {} stays locked forever if client {client_idx} crashes",
+                    KEYS[key]
+                ));
             }
-            if !is_free && state.trouble == 0 {
+            if !is_free && state.fault_budget == 0 {
                 steps.truncate(before);
             }
-            if 0 < state.trouble {
-                self.trouble(&state.with_less_trouble(1), who, &mut steps);
+            if 0 < state.fault_budget {
+                self.fault_steps(&state.spend_faults(1), client_idx, &mut steps);
             }
         }
         steps.retain(|(_, after)| state.differs_from(after));
@@ -220,8 +228,8 @@ impl World {
     }
 
     /// Adds the fault-free steps that a client can take next.
-    fn client(&mut self, state: &State, who: usize, steps: &mut Vec<(Step, State)>) {
-        let (plan, client) = (self.plans[who], state.clients[who]);
+    fn client(&mut self, state: &State, client_idx: usize, steps: &mut Vec<(Step, State)>) {
+        let (plan, client) = (self.plans[client_idx], state.clients[client_idx]);
         let start = client.start;
         match client.phase {
             Phase::Idle => {
@@ -229,109 +237,112 @@ impl World {
                 after.now += 1;
                 let start = after.now;
                 let for_update = if plan.is_pessimistic { start } else { 0 };
-                let phase = if plan.reads.is_empty() { writes(&plan) } else { Phase::Reads };
-                after.clients[who] = Client { start, for_update, phase, ..client };
-                steps.push((Step::Begins(who), after));
+                let phase =
+                    if plan.reads.is_empty() { first_write_phase(&plan) } else { Phase::Reads };
+                after.clients[client_idx] = Client { start, for_update, phase, ..client };
+                steps.push((Step::Begins(client_idx), after));
             }
-            Phase::Reads => self.read(state, who, steps),
+            Phase::Reads => self.read(state, client_idx, steps),
             Phase::Locks => {
                 let primary = plan.writes[0];
                 let request = Request::Lock { start, for_update: client.for_update, primary };
-                let (answer, mut after) = self.send(state, primary, request);
-                let locker = &mut after.clients[who];
-                match answer {
-                    Answer::Done => locker.phase = Phase::Prewrites,
-                    Answer::Expired => {
+                let (response, mut after) = self.send(state, primary, request);
+                let locker = &mut after.clients[client_idx];
+                match response {
+                    Response::Done => locker.phase = Phase::Prewrites,
+                    Response::Expired => {
                         after.now += 1;
                         locker.for_update = after.now;
                     }
-                    Answer::Lost => (locker.phase, locker.told) = (Phase::Over, Some(0)),
+                    Response::Aborted => {
+                        (locker.phase, locker.reported) = (Phase::Finished, Some(0))
+                    }
                     _ => {}
                 }
-                steps.push((Step::Asks(who, request, answer), after));
+                steps.push((Step::Call(client_idx, request, response), after));
             }
             Phase::Prewrites => {
                 for keys in batches(&plan) {
-                    if client.heard & keys != 0 {
+                    if client.acked & keys != 0 {
                         continue;
                     }
                     let for_update = client.for_update;
-                    let request = Request::Prewrite { txn: who, start, for_update, keys };
-                    let (answer, mut after) = self.send(state, first(keys), request);
-                    prewritten(&plan, &mut after.clients[who], keys, answer);
-                    steps.push((Step::Asks(who, request, answer), after));
+                    let request = Request::Prewrite { txn: client_idx, start, for_update, keys };
+                    let (response, mut after) = self.send(state, first(keys), request);
+                    handle_prewrite_response(&plan, &mut after.clients[client_idx], keys, response);
+                    steps.push((Step::Call(client_idx, request, response), after));
                 }
             }
             Phase::Timestamp => {
                 let mut after = *state;
                 after.now += 1;
-                after.clients[who] =
-                    Client { commit: after.now, phase: Phase::Commits, heard: 0, ..client };
-                steps.push((Step::TakesTimestamp(who), after));
+                after.clients[client_idx] =
+                    Client { commit: after.now, phase: Phase::Commits, acked: 0, ..client };
+                steps.push((Step::FetchesCommitTs(client_idx), after));
             }
             Phase::Commits => {
                 for &key in plan.writes {
                     // Commit the primary first, because it decides the transaction.
-                    let is_due = client.told.is_some() || key == plan.writes[0];
-                    if !is_due || client.heard & 1 << key != 0 {
+                    let is_due = client.reported.is_some() || key == plan.writes[0];
+                    if !is_due || client.acked & 1 << key != 0 {
                         continue;
                     }
                     let request = Request::Commit { start, commit: client.commit, key };
-                    let (answer, mut after) = self.send(state, key, request);
-                    committed(&plan, &mut after.clients[who], key, answer);
-                    steps.push((Step::Asks(who, request, answer), after));
+                    let (response, mut after) = self.send(state, key, request);
+                    handle_commit_response(&plan, &mut after.clients[client_idx], key, response);
+                    steps.push((Step::Call(client_idx, request, response), after));
                 }
             }
-            Phase::Over if client.gives_up => {
+            Phase::Finished if client.is_aborting => {
                 for &key in plan.writes {
                     let request = Request::Rollback { start, key };
-                    let (answer, after) = self.send(state, key, request);
-                    steps.push((Step::Asks(who, request, answer), after));
+                    let (response, after) = self.send(state, key, request);
+                    steps.push((Step::Call(client_idx, request, response), after));
                 }
             }
-            Phase::Over => {}
+            Phase::Finished => {}
         }
     }
 
     /// Adds the step in which a client reads its next key. If the key is locked, also adds a step
     /// that pushes the lock.
-    fn read(&mut self, state: &State, who: usize, steps: &mut Vec<(Step, State)>) {
-        let (plan, client) = (self.plans[who], state.clients[who]);
+    fn read(&mut self, state: &State, client_idx: usize, steps: &mut Vec<(Step, State)>) {
+        let (plan, client) = (self.plans[client_idx], state.clients[client_idx]);
         let at = client.start;
         let Some(&key) = plan.reads.iter().find(|&&key| client.seen[key].is_none()) else { return };
-        let passes = |txn: usize| client.passes & 1 << txn != 0;
+        let bypassed = |txn: usize| client.bypassed & 1 << txn != 0;
         let resolved =
-            std::array::from_fn(|txn| if passes(txn) { state.clients[txn].start } else { 0 });
+            std::array::from_fn(|txn| if bypassed(txn) { state.clients[txn].start } else { 0 });
         let request = Request::Get { key, at, resolved };
-        let (answer, mut after) = self.send(state, key, request);
-        if let Answer::Value(value) = answer {
-            let reader = &mut after.clients[who];
+        let (response, mut after) = self.send(state, key, request);
+        if let Response::Value(value) = response {
+            let reader = &mut after.clients[client_idx];
             reader.seen[key] = Some(value.map(|txn| txn as u8));
             if plan.reads.iter().all(|&key| reader.seen[key].is_some()) {
-                (reader.phase, reader.passes) = (writes(&plan), 0);
+                (reader.phase, reader.bypassed) = (first_write_phase(&plan), 0);
             }
         }
-        steps.push((Step::Asks(who, request, answer), after));
+        steps.push((Step::Call(client_idx, request, response), after));
         let owner = (0..3).find(|&txn| self.has_lock(state.keys[key], state.clients[txn].start));
-        if let (Answer::Locked, Some(owner)) = (answer, owner) {
+        if let (Response::Locked, Some(owner)) = (response, owner) {
             let (start, primary) = (state.clients[owner].start, self.plans[owner].writes[0]);
             let request = Request::Push { start, primary, caller: at };
-            let (answer, mut after) = self.send(state, primary, request);
-            if answer == Answer::Pushed {
-                after.clients[who].passes |= 1 << owner;
+            let (response, mut after) = self.send(state, primary, request);
+            if response == Response::Pushed {
+                after.clients[client_idx].bypassed |= 1 << owner;
             }
-            steps.push((Step::Asks(who, request, answer), after));
+            steps.push((Step::Call(client_idx, request, response), after));
         }
     }
 
     /// Adds the faults that can affect a client: delayed or duplicate requests, and an abort.
-    fn trouble(&mut self, state: &State, who: usize, steps: &mut Vec<(Step, State)>) {
-        let (plan, client) = (self.plans[who], state.clients[who]);
+    fn fault_steps(&mut self, state: &State, client_idx: usize, steps: &mut Vec<(Step, State)>) {
+        let (plan, client) = (self.plans[client_idx], state.clients[client_idx]);
         let start = client.start;
         let mut late = Vec::new();
         let for_update = client.for_update;
         if !matches!(client.phase, Phase::Idle | Phase::Reads | Phase::Locks) {
-            let prewrite = |keys| Request::Prewrite { txn: who, start, for_update, keys };
+            let prewrite = |keys| Request::Prewrite { txn: client_idx, start, for_update, keys };
             late.extend(batches(&plan).map(|keys| (first(keys), prewrite(keys))));
         }
         if plan.is_pessimistic && !matches!(client.phase, Phase::Idle | Phase::Reads) {
@@ -339,46 +350,48 @@ impl World {
             late.push((primary, Request::Lock { start, for_update, primary }));
         }
         if client.commit != 0 {
-            let is_committed = client.told.is_some_and(|at| at != 0);
+            let is_committed = client.reported.is_some_and(|at| at != 0);
             let keys = if is_committed { plan.writes } else { &plan.writes[..1] };
             let commit = |&key| (key, Request::Commit { start, commit: client.commit, key });
             late.extend(keys.iter().map(commit));
         }
         for (key, request) in late {
-            let (answer, after) = self.send(state, key, request);
-            steps.push((Step::Unheard(request, answer), after));
+            let (response, after) = self.send(state, key, request);
+            steps.push((Step::LostResponse(request, response), after));
         }
         // Only a 2PC client may abort during the prewrite. With async commit or 1PC, the
         // transaction may already be committed.
         if client.phase == Phase::Prewrites && plan.mode == Mode::TwoPhase {
             let mut after = *state;
-            let told = Some(0);
-            after.clients[who] = Client { phase: Phase::Over, gives_up: true, told, ..client };
-            steps.push((Step::GivesUp(who), after));
+            let reported = Some(0);
+            after.clients[client_idx] =
+                Client { phase: Phase::Finished, is_aborting: true, reported, ..client };
+            steps.push((Step::Aborts(client_idx), after));
         }
     }
 
     /// Adds the steps of a resolver that has encountered a lock of `txn` and considers it expired.
     fn resolver(&mut self, state: &State, txn: usize, steps: &mut Vec<(Step, State)>) {
-        let (plan, found) = (self.plans[txn], state.findings[txn]);
+        let (plan, found) = (self.plans[txn], state.resolvers[txn]);
         let start = state.clients[txn].start;
         let primary = plan.writes[0];
         let lock = |key: &usize| self.stores.state(state.keys[*key]).lock_of(start);
         let is_locked = |key: &&usize| lock(key).is_some();
         let is_pessimistic = |key| lock(key).map(txn::Lock::is_pessimistic);
         let mut requests = Vec::new();
-        if let Some(commit) = found.fate {
+        if let Some(commit) = found.outcome {
             let locked = plan.writes.iter().filter(is_locked);
             requests.extend(locked.map(|&key| (key, Request::Resolve { start, commit, key })));
-        } else if found.asked {
+        } else if found.checks_secondaries {
             let others = plan.writes[1..].iter().filter(|&&key| found.locked & 1 << key == 0);
             requests.extend(others.map(|&key| (key, Request::CheckSecondary { start, key })));
         } else {
             let force_sync = found.force_sync;
             for was_pessimistic in [false, true] {
-                let is_met = |key| is_pessimistic(key) == Some(was_pessimistic);
-                if plan.writes.iter().any(is_met) || (force_sync && !was_pessimistic) {
-                    let request = Request::End { start, primary, force_sync, was_pessimistic };
+                let is_encountered = |key| is_pessimistic(key) == Some(was_pessimistic);
+                if plan.writes.iter().any(is_encountered) || (force_sync && !was_pessimistic) {
+                    let request =
+                        Request::CheckExpired { start, primary, force_sync, was_pessimistic };
                     requests.push((primary, request));
                 }
             }
@@ -390,25 +403,26 @@ impl World {
             }
         }
         for (key, request) in requests {
-            let (answer, mut after) = self.send(state, key, request);
-            let finding = &mut after.findings[txn];
-            match answer {
-                Answer::Committed(at) => *finding = Finding::of(at),
-                Answer::Lost => *finding = Finding::of(0),
-                Answer::UnderWay { is_async: true, min_commit } => {
-                    finding.asked = true;
-                    finding.locked |= 1 << key;
-                    finding.min_commit = finding.min_commit.max(min_commit);
-                    if finding.locked == plan.mask() {
-                        *finding = Finding::of(finding.min_commit);
+            let (response, mut after) = self.send(state, key, request);
+            let resolver_state = &mut after.resolvers[txn];
+            match response {
+                Response::Committed(at) => *resolver_state = ResolverState::of(at),
+                Response::Aborted => *resolver_state = ResolverState::of(0),
+                Response::InFlight { is_async: true, min_commit } => {
+                    resolver_state.checks_secondaries = true;
+                    resolver_state.locked |= 1 << key;
+                    resolver_state.min_commit = resolver_state.min_commit.max(min_commit);
+                    if resolver_state.locked == plan.mask() {
+                        *resolver_state = ResolverState::of(resolver_state.min_commit);
                     }
                 }
-                Answer::UnderWay { is_async: false, .. } => {
-                    *finding = Finding { force_sync: true, ..Finding::default() };
+                Response::InFlight { is_async: false, .. } => {
+                    *resolver_state =
+                        ResolverState { force_sync: true, ..ResolverState::default() };
                 }
                 _ => {}
             }
-            steps.push((Step::Resolver(request, answer), after));
+            steps.push((Step::Resolver(request, response), after));
         }
     }
 }
@@ -423,7 +437,7 @@ fn batches(plan: &Plan) -> impl Iterator<Item = u8> {
 }
 
 /// Returns the first phase after the reads.
-fn writes(plan: &Plan) -> Phase {
+fn first_write_phase(plan: &Plan) -> Phase {
     if plan.is_pessimistic { Phase::Locks } else { Phase::Prewrites }
 }
 
@@ -432,50 +446,52 @@ fn first(keys: u8) -> usize {
 }
 
 /// Updates a client's state with a prewrite response.
-fn prewritten(plan: &Plan, client: &mut Client, keys: u8, answer: Answer) {
-    match answer {
-        Answer::Prewritten(min_commit) => {
-            client.heard |= keys;
+fn handle_prewrite_response(plan: &Plan, client: &mut Client, keys: u8, response: Response) {
+    match response {
+        Response::Prewritten(min_commit) => {
+            client.acked |= keys;
             client.fell_back |= min_commit == 0;
             client.min_commit = client.min_commit.max(min_commit);
-            if client.heard != plan.mask() {
+            if client.acked != plan.mask() {
                 return;
             }
             let min_commit = client.min_commit;
             let fell_back = client.fell_back;
-            (client.heard, client.min_commit, client.fell_back) = (0, 0, false);
+            (client.acked, client.min_commit, client.fell_back) = (0, 0, false);
             client.phase = Phase::Timestamp;
             if plan.mode == Mode::Async && !fell_back {
                 client.phase = Phase::Commits;
-                (client.commit, client.told) = (min_commit, Some(min_commit));
+                (client.commit, client.reported) = (min_commit, Some(min_commit));
             }
         }
-        Answer::Committed(at) => (client.phase, client.told) = (Phase::Over, Some(at)),
-        Answer::Lost => (client.phase, client.told, client.gives_up) = (Phase::Over, Some(0), true),
-        Answer::Unlocked if plan.mode == Mode::TwoPhase => {
-            (client.phase, client.told, client.gives_up) = (Phase::Over, Some(0), true);
+        Response::Committed(at) => (client.phase, client.reported) = (Phase::Finished, Some(at)),
+        Response::Aborted => {
+            (client.phase, client.reported, client.is_aborting) = (Phase::Finished, Some(0), true)
+        }
+        Response::Unlocked if plan.mode == Mode::TwoPhase => {
+            (client.phase, client.reported, client.is_aborting) = (Phase::Finished, Some(0), true);
         }
         // The outcome is unknown. Another transaction's lock may have caused the error, and a
         // delayed prewrite can still succeed once that lock is released.
-        Answer::Unlocked => client.phase = Phase::Over,
+        Response::Unlocked => client.phase = Phase::Finished,
         _ => {}
     }
 }
 
 /// Updates a client's state with a commit response.
-fn committed(plan: &Plan, client: &mut Client, key: usize, answer: Answer) {
-    match answer {
-        Answer::Committed(at) => {
-            client.heard |= 1 << key;
-            client.told = Some(at);
-            if client.heard == plan.mask() {
-                (client.phase, client.heard) = (Phase::Over, 0);
+fn handle_commit_response(plan: &Plan, client: &mut Client, key: usize, response: Response) {
+    match response {
+        Response::Committed(at) => {
+            client.acked |= 1 << key;
+            client.reported = Some(at);
+            if client.acked == plan.mask() {
+                (client.phase, client.acked) = (Phase::Finished, 0);
             }
         }
-        Answer::Expired => client.phase = Phase::Timestamp,
-        Answer::Lost => {
-            client.phase = Phase::Over;
-            client.told.get_or_insert(0);
+        Response::Expired => client.phase = Phase::Timestamp,
+        Response::Aborted => {
+            client.phase = Phase::Finished;
+            client.reported.get_or_insert(0);
         }
         _ => {}
     }

@@ -9,7 +9,7 @@ use raftstore::{
     StoreMessage,
     apply::Applied,
     message::MessageBody,
-    shell::Moment,
+    shell::ReadStamp,
     split_check::SplitJob,
     store::{Input, Request, RequestKind, Token},
 };
@@ -18,19 +18,19 @@ use types::{Bytes, Incarnation, PeerId, RegionId};
 use crate::{
     hash::mix,
     store::{
-        machine::Answer,
-        outside::{Fate, Outside},
-        txn::{Refusal, TxnCall},
+        harness::{Harness, Outcome},
+        machine::WriteResult,
+        txn::{CallError, TxnCall},
     },
-    world::{Life, Traced},
+    world::{ProcessId, Traced},
 };
 
 /// A message between stores, with an optional snapshot file.
 #[derive(Clone)]
-pub(in crate::store) struct Letter {
+pub(in crate::store) struct Envelope {
     pub(super) message: Box<StoreMessage>,
     /// The snapshot file, and the sending process that is notified of its delivery.
-    pub(super) file: Option<(Bytes, Life)>,
+    pub(super) file: Option<(Bytes, ProcessId)>,
 }
 
 /// An input to a store process.
@@ -38,9 +38,9 @@ pub(in crate::store) enum Event {
     /// The process has started. This is always the first event.
     Started,
     Tick,
-    Letter(Letter),
+    Envelope(Envelope),
     /// A message from this store was not delivered.
-    Unheard(Letter),
+    Undelivered(Envelope),
     /// The delivery status of a snapshot.
     Sent {
         region_id: RegionId,
@@ -50,13 +50,13 @@ pub(in crate::store) enum Event {
     /// A transactional request.
     Txn(Box<TxnCall>),
     /// A direct input to the store core, from `storage`, the scheduler or the admin.
-    Store(Box<Input<Answer>>),
+    Store(Box<Input<WriteResult>>),
     /// A log fsync has completed. Holds the ticket if the fsync was already performed when it was
     /// requested.
     LogSync(Option<Ticket>),
     EngineSync,
     Apply,
-    Applied(Vec<Applied<Answer>>),
+    Applied(Vec<Applied<WriteResult>>),
     MakeSnapshot(RegionId),
     Read {
         token: Token,
@@ -66,17 +66,17 @@ pub(in crate::store) enum Event {
     },
     Request(Box<Request>),
     /// A reader thread has taken its engine snapshot and now checks the lease.
-    LeaseRead(Box<Request>, Moment, Arc<dyn Snapshot>),
+    LeaseRead(Box<Request>, ReadStamp, Arc<dyn Snapshot>),
     CheckSplit(SplitJob),
     /// The input batch is complete, so its outputs can be processed.
-    Turn,
+    BatchEnd,
     /// The scheduler has accepted the store's newest incarnation, or has rejected the store.
-    Stays(Result<Option<Incarnation>, scheduler::Error>),
+    RegistrationResult(Result<Option<Incarnation>, scheduler::Error>),
 }
 
 impl Event {
     /// Returns true if the event is handled on a reader thread.
-    pub(super) fn is_a_readers(&self) -> bool {
+    pub(super) fn is_reader_event(&self) -> bool {
         match self {
             Event::LeaseRead(..) | Event::Txn(_) => true,
             Event::Request(request) => is_plain_read(request),
@@ -85,11 +85,11 @@ impl Event {
     }
 
     /// Handles an undeliverable event. A returned event is passed to the sender.
-    pub(in crate::store) fn unheard(self, outside: &mut Outside) -> Option<Event> {
+    pub(in crate::store) fn undelivered(self, harness: &mut Harness) -> Option<Event> {
         match self {
-            Event::Letter(letter) => return Some(Event::Unheard(letter)),
-            Event::Request(request) => outside.answer(request.token, Fate::Unheard),
-            Event::Txn(call) => call.reply.send(Err(Refusal::Unheard)),
+            Event::Envelope(envelope) => return Some(Event::Undelivered(envelope)),
+            Event::Request(request) => harness.respond(request.token, Outcome::Undelivered),
+            Event::Txn(call) => call.reply.send(Err(CallError::Undelivered)),
             _ => {}
         }
         None
@@ -106,7 +106,7 @@ impl Traced for Event {
         let (kind, detail) = match self {
             Event::Started => (0, 0),
             Event::Tick => (1, 0),
-            Event::Letter(letter) | Event::Unheard(letter) => (2, letter.number()),
+            Event::Envelope(envelope) | Event::Undelivered(envelope) => (2, envelope.number()),
             Event::Sent { region_id, to, .. } => (3, region_id.0 ^ to.0 << 32),
             Event::LogSync(_) => (4, 0),
             Event::EngineSync => (5, 0),
@@ -115,18 +115,18 @@ impl Traced for Event {
             Event::MakeSnapshot(region_id) => (8, region_id.0),
             Event::Read { token, .. } => (9, token.0),
             Event::Request(request) => (10, request.token.0),
-            Event::Turn => (11, 0),
+            Event::BatchEnd => (11, 0),
             Event::LeaseRead(request, ..) => (12, request.token.0),
             Event::CheckSplit(job) => (13, job.region_id.0),
             Event::Txn(call) => (14, call.context.region_id.0),
             Event::Store(_) => (15, 0),
-            Event::Stays(_) => (16, 0),
+            Event::RegistrationResult(_) => (16, 0),
         };
         mix(detail << 5 | kind)
     }
 }
 
-impl Traced for Letter {
+impl Traced for Envelope {
     fn number(&self) -> u64 {
         let StoreMessage { region_id, from, to, body, .. } = &*self.message;
         let route = mix(region_id.0 ^ from.id.0 << 20 ^ to.id.0 << 40);
@@ -141,8 +141,8 @@ impl Traced for Letter {
                 };
                 route ^ mix(raft.term << 4 | kind)
             }
-            MessageBody::AmIMember => route ^ 6,
-            MessageBody::Gone { region } => route ^ mix(region.epoch.conf_ver << 4 | 7),
+            MessageBody::CheckStalePeer => route ^ 6,
+            MessageBody::PeerRemoved { region } => route ^ mix(region.epoch.conf_ver << 4 | 7),
             #[allow(unreachable_patterns, reason = "more message types may be added")]
             _ => route ^ 8,
         }

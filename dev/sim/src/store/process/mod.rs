@@ -7,8 +7,8 @@
 //! the engine.
 
 mod event;
-mod letters;
 mod reads;
+mod transport;
 mod txns;
 mod work;
 
@@ -31,39 +31,38 @@ use types::{ApiMode, ClusterId, FeatureLevel, KeyMode, StoreId};
 
 use super::{
     command::Kv,
-    machine::{Answer, Disks, Hands, Mail, fails},
-    operators,
-    outside::{Fate, Outside},
-    registration,
-    txn::{self, LatchesTxn, StoreTimestamps, tasks::Tasks},
+    harness::{Harness, Outcome},
+    machine::{Disks, NetMessage, ProcessContext, WriteResult, fatal},
+    operators, registration,
+    txn::{self, PinTxnMode, StoreTimestamps, tasks::Tasks},
 };
 use crate::{
     scheduler::EPOCH,
-    world::{Rest, Time, network::exponential},
+    world::{FreezeScope, Time, network::exponential},
 };
 
 pub(super) use self::{
-    event::{Event, Letter},
+    event::{Envelope, Event},
     txns::FIRST_TOKEN,
 };
 
 /// In runs with input batching, the mean time in microseconds that a store collects inputs, and the
 /// probability that an input starts a batch.
-const MAIL_TIME: u64 = 300;
-const MAIL_SHARE: f64 = 0.3;
+const BATCH_WINDOW: u64 = 300;
+const BATCH_PROBABILITY: f64 = 0.3;
 
 /// The result of a step. An error stops the process.
-type Done<T = ()> = Result<T, Failure>;
+type StepResult<T = ()> = Result<T, Failure>;
 
 /// A fatal error, along with the property that it violates.
 struct Failure(&'static str, Error);
 
-trait OrFails<T> {
-    fn or_fails(self, property: &'static str) -> Done<T>;
+trait OrViolates<T> {
+    fn or_violates(self, property: &'static str) -> StepResult<T>;
 }
 
-impl<T, E: Into<Error>> OrFails<T> for Result<T, E> {
-    fn or_fails(self, property: &'static str) -> Done<T> {
+impl<T, E: Into<Error>> OrViolates<T> for Result<T, E> {
+    fn or_violates(self, property: &'static str) -> StepResult<T> {
         self.map_err(|error| Failure(property, error.into()))
     }
 }
@@ -71,7 +70,7 @@ impl<T, E: Into<Error>> OrFails<T> for Result<T, E> {
 /// A running store process.
 pub(super) struct StoreProcess {
     pub(super) store_id: StoreId,
-    pub(super) store: Store<Answer>,
+    pub(super) store: Store<WriteResult>,
     applier: Applier<Kv>,
     pub(super) log: RaftLog,
     log_writer: RaftLogWriter,
@@ -88,12 +87,12 @@ pub(super) struct StoreProcess {
     views: Arc<Views>,
     clock: Arc<SimClock>,
     /// The current reading of `clock`, in microseconds.
-    shown: u64,
+    clock_reading: u64,
     tick_times: TickTimes,
     missed_ticks: u64,
     /// Whether the store is collecting a batch of inputs. Their outputs are processed together
     /// later.
-    reads_mail: bool,
+    is_batching: bool,
     /// The number of snapshots being sent.
     sends: usize,
     pub(super) registration: Registration,
@@ -109,11 +108,11 @@ impl StoreProcess {
     pub(super) fn open(
         store_id: StoreId,
         disks: &Disks,
-        outside: &Outside,
+        harness: &Harness,
         now: u64,
         rng: Rng,
     ) -> raftstore::Result<StoreProcess> {
-        let options = &outside.options;
+        let options = &harness.options;
         let fs: Arc<dyn Fs> = Arc::new(disks.files.fs().clone());
         let engine = Arc::clone(&disks.engine) as Arc<dyn Engine>;
         let log_options = raft_log::Options {
@@ -141,14 +140,14 @@ impl StoreProcess {
         let (driven, driver, entries) =
             Driven::new(ApiMode::V1, log.clone(), Arc::clone(&views), FIRST_TOKEN);
         let storage_options = StorageOptions {
-            latch: Some(Arc::new(LatchesTxn)),
-            timestamps: Some(Arc::new(StoreTimestamps(outside.port.clone()))),
+            key_mode_pinner: Some(Arc::new(PinTxnMode)),
+            timestamps: Some(Arc::new(StoreTimestamps(harness.port.clone()))),
         };
-        let shown = Arc::clone(&clock) as Arc<dyn Clock>;
-        let storage = open_storage(store_id, &engine, shown, driven, storage_options);
+        let dyn_clock = Arc::clone(&clock) as Arc<dyn Clock>;
+        let storage = open_storage(store_id, &engine, dyn_clock, driven, storage_options);
         let mut registration = registration::load(disks);
         registration.on_registered(FeatureLevel::NEWEST);
-        let machine = Kv { padding: options.padding, entries, history: outside.history.clone() };
+        let machine = Kv { padding: options.padding, entries, history: harness.history.clone() };
         Ok(StoreProcess {
             store_id,
             store,
@@ -163,10 +162,10 @@ impl StoreProcess {
             syncs_log_again: false,
             views,
             clock,
-            shown: now,
+            clock_reading: now,
             tick_times: TickTimes::new(Duration::from_micros(now)),
             missed_ticks: 0,
-            reads_mail: false,
+            is_batching: false,
             sends: 0,
             registration,
             storage,
@@ -176,28 +175,28 @@ impl StoreProcess {
     }
 
     /// Handles an event.
-    pub(super) fn handle(&mut self, event: Event, hands: &mut Hands<'_>) {
-        self.set_clock(hands);
-        let done = self.happen(event, hands);
-        ends_after(done, hands);
+    pub(super) fn handle(&mut self, event: Event, context: &mut ProcessContext<'_>) {
+        self.set_clock(context);
+        let done = self.dispatch(event, context);
+        stop_on_error(done, context);
     }
 
     /// Handles an event while the process or its core thread is frozen. A returned event is queued.
-    pub(super) fn asleep(
+    pub(super) fn handle_frozen(
         &mut self,
-        rest: Rest,
+        scope: FreezeScope,
         event: Event,
-        hands: &mut Hands<'_>,
+        context: &mut ProcessContext<'_>,
     ) -> Option<Event> {
         match event {
             Event::Tick => {
                 self.missed_ticks += 1;
-                hands.timer(hands.outside.options.tick, Event::Tick.into());
+                context.timer(context.harness.options.tick, Event::Tick.into());
                 None
             }
-            event if rest == Rest::Core && event.is_a_readers() => {
-                self.set_clock(hands);
-                self.reader_goes_on(event, hands)
+            event if scope == FreezeScope::Core && event.is_reader_event() => {
+                self.set_clock(context);
+                self.step_reader(event, context)
             }
             event => Some(event),
         }
@@ -205,137 +204,137 @@ impl StoreProcess {
 
     /// Resumes the process. Missed ticks are delivered before any other input, as the Raft core
     /// requires.
-    pub(super) fn wake(&mut self, hands: &mut Hands<'_>) {
-        self.set_clock(hands);
-        let done = (0..std::mem::take(&mut self.missed_ticks)).try_for_each(|_| self.tick(hands));
-        ends_after(done, hands);
+    pub(super) fn wake(&mut self, context: &mut ProcessContext<'_>) {
+        self.set_clock(context);
+        let done = (0..std::mem::take(&mut self.missed_ticks)).try_for_each(|_| self.tick(context));
+        stop_on_error(done, context);
     }
 
     /// Synchronises the process's clock with the machine's.
-    fn set_clock(&mut self, hands: &Hands<'_>) {
-        let now = hands.monotonic();
-        self.clock.advance(Duration::from_micros(now.saturating_sub(self.shown)));
-        self.shown = self.shown.max(now);
-        let date = u64::try_from(EPOCH + hands.wall()).unwrap_or(0);
-        self.clock.set_wall(Duration::from_micros(date));
+    fn set_clock(&mut self, context: &ProcessContext<'_>) {
+        let now = context.monotonic();
+        self.clock.advance(Duration::from_micros(now.saturating_sub(self.clock_reading)));
+        self.clock_reading = self.clock_reading.max(now);
+        let wall = u64::try_from(EPOCH + context.wall()).unwrap_or(0);
+        self.clock.set_wall(Duration::from_micros(wall));
     }
 
-    fn tick(&mut self, hands: &mut Hands<'_>) -> Done {
-        self.tick_times.begin(Duration::from_micros(self.shown));
-        self.input(Input::Tick, hands)
+    fn tick(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
+        self.tick_times.record_tick(Duration::from_micros(self.clock_reading));
+        self.input(Input::Tick, context)
     }
 
-    fn happen(&mut self, event: Event, hands: &mut Hands<'_>) -> Done {
+    fn dispatch(&mut self, event: Event, context: &mut ProcessContext<'_>) -> StepResult {
         match event {
-            Event::Started => self.begin(hands),
+            Event::Started => self.begin(context),
             Event::Tick => {
-                hands.timer(hands.outside.options.tick, Event::Tick.into());
-                self.tick(hands)?;
-                self.maintain(hands)
+                context.timer(context.harness.options.tick, Event::Tick.into());
+                self.tick(context)?;
+                self.maintain(context)
             }
-            Event::Letter(letter) => self.receive(letter, hands),
-            Event::Unheard(letter) => self.was_unheard(letter, hands),
+            Event::Envelope(envelope) => self.receive(envelope, context),
+            Event::Undelivered(envelope) => self.on_undelivered(envelope, context),
             Event::Sent { region_id, to, arrived } => {
                 self.sends -= 1;
-                self.input(Input::SnapshotSent { region_id, to, arrived }, hands)
+                self.input(Input::SnapshotSent { region_id, to, arrived }, context)
             }
-            Event::Store(input) => self.input(*input, hands),
-            Event::LogSync(done) => self.log_is_synced(done, hands),
+            Event::Store(input) => self.input(*input, context),
+            Event::LogSync(done) => self.log_is_synced(done, context),
             Event::EngineSync => {
-                hands.disk.engine.sync().or_fails("engine fsync succeeds")?;
-                self.input(Input::EngineSynced, hands)
+                context.disk.engine.sync().or_violates("engine fsync succeeds")?;
+                self.input(Input::EngineSynced, context)
             }
-            Event::Apply => self.apply(hands),
-            Event::Applied(results) => self.applied(results, hands),
+            Event::Apply => self.apply(context),
+            Event::Applied(results) => self.applied(results, context),
             Event::MakeSnapshot(region_id) => {
-                let made = self.snapshots.make(&*hands.disk.engine, region_id);
-                let descriptor = made.or_fails("snapshot build succeeds")?;
-                self.input(Input::SnapshotMade { region_id, descriptor }, hands)
+                let made = self.snapshots.generate(&*context.disk.engine, region_id);
+                let descriptor = made.or_violates("snapshot build succeeds")?;
+                self.input(Input::SnapshotGenerated { region_id, descriptor }, context)
             }
-            Event::CheckSplit(job) => self.check_split(job, hands),
+            Event::CheckSplit(job) => self.check_split(job, context),
             Event::Read { token, region_id, version, term } => {
-                self.read(token, (region_id, version, term), hands)
+                self.read(token, (region_id, version, term), context)
             }
-            event if event.is_a_readers() => match self.reader_goes_on(event, hands) {
-                Some(event) => self.happen(event, hands),
+            event if event.is_reader_event() => match self.step_reader(event, context) {
+                Some(event) => self.dispatch(event, context),
                 None => Ok(()),
             },
             Event::Request(request) => {
-                hands.line(|| format!("receives {request:?}"));
-                self.input(Input::Request(*request), hands)
+                context.line(|| format!("receives {request:?}"));
+                self.input(Input::Request(*request), context)
             }
-            Event::Stays(Ok(newest)) => {
+            Event::RegistrationResult(Ok(newest)) => {
                 if self.registration.incarnation() == newest {
                     self.registration.on_registered(FeatureLevel::NEWEST);
                 }
                 Ok(())
             }
-            Event::Stays(Err(error)) => {
-                fails(hands, "store stays registered", &error.to_string());
+            Event::RegistrationResult(Err(error)) => {
+                fatal(context, "store stays registered", &error.to_string());
                 Ok(())
             }
-            Event::Turn => {
-                self.reads_mail = false;
-                self.turn(hands)
+            Event::BatchEnd => {
+                self.is_batching = false;
+                self.process_outputs(context)
             }
             Event::LeaseRead(..) | Event::Txn(_) => unreachable!("reader events are handled above"),
         }
     }
 
-    fn begin(&mut self, hands: &mut Hands<'_>) -> Done {
-        let outside = &mut *hands.outside;
-        outside.judge.starts(self.store_id, self);
+    fn begin(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
+        let harness = &mut *context.harness;
+        harness.checker.on_store_start(self.store_id, self);
         for region in self.store.regions().map(|region| region.id) {
-            outside.judge.sees_numbers(self.store_id, region, self);
+            harness.checker.check_indexes(self.store_id, region, self);
         }
-        if let Some(gc) = outside.options.gc {
-            let body = txn::collect(self.storage.clone(), outside.port.clone(), gc);
+        if let Some(gc) = harness.options.gc {
+            let body = txn::collect(self.storage.clone(), harness.port.clone(), gc);
             self.futures.spawn(0, Box::pin(body));
         }
-        self.storage.learn_key_mode(KeyMode::Txn);
-        let (port, every) = (outside.port.clone(), outside.options.record_every);
+        self.storage.set_key_mode(KeyMode::Txn);
+        let (port, every) = (harness.port.clone(), harness.options.record_every);
         let body = txn::record_seen(self.storage.clone(), port, every);
         self.futures.spawn(0, Box::pin(body));
         // Stagger the ticks of different stores.
-        let first = hands.rng.range(1..=hands.outside.options.tick);
-        hands.after(first, Event::Tick.into());
-        self.turn(hands)
+        let first = context.rng.range(1..=context.harness.options.tick);
+        context.after(first, Event::Tick.into());
+        self.process_outputs(context)
     }
 
-    fn input(&mut self, input: Input<Answer>, hands: &mut Hands<'_>) -> Done {
-        self.store.step(input).or_fails("store keeps running")?;
-        if self.reads_mail {
+    fn input(&mut self, input: Input<WriteResult>, context: &mut ProcessContext<'_>) -> StepResult {
+        self.store.step(input).or_violates("store keeps running")?;
+        if self.is_batching {
             return Ok(());
         }
-        if let Some(rng) = &mut hands.outside.mail
-            && rng.chance(MAIL_SHARE)
+        if let Some(rng) = &mut context.harness.batching
+            && rng.chance(BATCH_PROBABILITY)
         {
-            self.reads_mail = true;
-            let delay = exponential(rng, MAIL_TIME);
-            hands.after(delay, Event::Turn.into());
+            self.is_batching = true;
+            let delay = exponential(rng, BATCH_WINDOW);
+            context.after(delay, Event::BatchEnd.into());
             return Ok(());
         }
-        self.turn(hands)
+        self.process_outputs(context)
     }
 
     /// Processes the store's pending outputs.
-    fn turn(&mut self, hands: &mut Hands<'_>) -> Done {
-        let outputs = self.store.turn().or_fails("store keeps running")?;
+    fn process_outputs(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
+        let outputs = self.store.handle_ready().or_violates("store keeps running")?;
         // Publish state to readers before sending any messages or responses.
         for output in &outputs {
             match output {
                 Output::View(view) => {
                     self.views.put((**view).clone(), &self.tick_times);
-                    if view.leads() {
-                        hands.outside.judge.leads(view.region.id, self);
+                    if view.is_leader() {
+                        context.harness.checker.check_leader(view.region.id, self);
                     }
                 }
                 Output::Lease { region_id, lease } => {
                     self.views.renew(*region_id, *lease, &self.tick_times);
                 }
-                Output::Gone { region_id } => {
+                Output::PeerStopped { region_id } => {
                     self.views.remove(*region_id);
-                    hands.outside.judge.sees_gone(self.store_id, *region_id);
+                    context.harness.checker.on_peer_destroyed(self.store_id, *region_id);
                 }
                 Output::Resolved { regions } => self.views.resolve(regions),
                 _ => {}
@@ -346,99 +345,99 @@ impl StoreProcess {
             match output {
                 Output::View(_)
                 | Output::Lease { .. }
-                | Output::Gone { .. }
+                | Output::PeerStopped { .. }
                 | Output::Resolved { .. }
-                | Output::WasSplit { .. }
-                | Output::HandedOver { .. } => {}
-                Output::Resolve { since } => {
+                | Output::ReportSplit { .. }
+                | Output::LeadersDrained { .. } => {}
+                Output::ScanLocks { since } => {
                     let body = Box::pin(txn::resolve(self.storage.clone(), since));
                     self.futures.spawn(0, body);
                 }
-                Output::ReadAt { number, range, ts } => {
+                Output::CheckReadTs { number, range, ts } => {
                     if self.driver.are_over(&range, ts) {
                         noted.push(number);
                     }
                 }
-                Output::Report(report) => operators::report(*report, hands),
-                Output::AskSplit { region, keys } => operators::ask_split(region, keys, hands),
-                Output::AskRegion { region_id } => operators::ask_region(region_id, hands),
+                Output::Report(report) => operators::report(*report, context),
+                Output::AskSplit { region, keys } => operators::ask_split(region, keys, context),
+                Output::FetchRegion { region_id } => operators::ask_region(region_id, context),
                 Output::CheckSplit(job) => {
-                    let delay = disk_delay(hands);
-                    hands.after(delay, Event::CheckSplit(job).into());
+                    let delay = disk_delay(context);
+                    context.after(delay, Event::CheckSplit(job).into());
                 }
-                Output::Send(message) => self.send(message, hands),
-                Output::SyncLog => self.sync_log(hands)?,
+                Output::Send(message) => self.send(message, context),
+                Output::SyncLog => self.sync_log(context)?,
                 Output::SyncEngine => {
-                    let flush = exponential(hands.rng, hands.outside.options.engine_sync);
-                    let delay = disk_delay(hands) + flush;
-                    hands.after(delay, Event::EngineSync.into());
+                    let flush = exponential(context.rng, context.harness.options.engine_sync);
+                    let delay = disk_delay(context) + flush;
+                    context.after(delay, Event::EngineSync.into());
                 }
-                Output::Apply(task) => self.give(task, hands),
+                Output::Apply(task) => self.enqueue_apply(task, context),
                 Output::Install { peer_id, descriptor } => {
                     let found = self.snapshots.source(&descriptor);
-                    let source = found.or_fails("received snapshot is found")?;
+                    let source = found.or_violates("received snapshot is found")?;
                     let Descriptor { region, applied, .. } = descriptor;
-                    self.give(Task::Install { peer_id, region, applied, source }, hands);
+                    self.enqueue_apply(Task::Install { peer_id, region, applied, source }, context);
                 }
-                Output::MakeSnapshot { region_id } => {
-                    let delay = exponential(hands.rng, hands.outside.options.snapshot_delay);
-                    hands.after(delay, Event::MakeSnapshot(region_id).into());
+                Output::GenerateSnapshot { region_id } => {
+                    let delay = exponential(context.rng, context.harness.options.snapshot_delay);
+                    context.after(delay, Event::MakeSnapshot(region_id).into());
                 }
-                Output::ForgetSnapshot { region_id, applied } => {
-                    let forgotten = self.snapshots.forget_received(region_id, applied);
-                    forgotten.or_fails("snapshot cleanup succeeds")?;
+                Output::DeleteReceivedSnapshots { region_id, applied } => {
+                    let forgotten = self.snapshots.delete_received(region_id, applied);
+                    forgotten.or_violates("snapshot cleanup succeeds")?;
                 }
-                Output::ForgetMade { region_id, applied } => {
-                    let forgotten = self.snapshots.forget_made(region_id, applied);
-                    forgotten.or_fails("snapshot cleanup succeeds")?;
+                Output::DeleteGeneratedSnapshot { region_id, applied } => {
+                    let forgotten = self.snapshots.delete_generated(region_id, applied);
+                    forgotten.or_violates("snapshot cleanup succeeds")?;
                 }
                 Output::Reply { token, result } if FIRST_TOKEN <= token => {
-                    hands.trace.note(token.0);
-                    self.driver.answer(token, result.map(|_| ()));
+                    context.trace.note(token.0);
+                    self.driver.respond(token, result.map(|_| ()));
                 }
                 Output::Reply { token, result } => {
-                    let fate = match result {
-                        Ok(Response::Written(before)) => Fate::Written(before),
-                        Ok(Response::Changed(regions)) => Fate::Done(regions),
-                        Ok(Response::Begun) => Fate::Done(Vec::new()),
-                        Err(error) => Fate::Error(error),
+                    let outcome = match result {
+                        Ok(Response::Written(before)) => Outcome::Written(before),
+                        Ok(Response::Changed(regions)) => Outcome::Done(regions),
+                        Ok(Response::Accepted) => Outcome::Done(Vec::new()),
+                        Err(error) => Outcome::Error(error),
                     };
-                    answer(token, fate, hands);
+                    respond(token, outcome, context);
                 }
                 Output::Read { token, region_id, version, term } => {
-                    let delay = read_delay(hands);
-                    hands.after(delay, Event::Read { token, region_id, version, term }.into());
+                    let delay = read_delay(context);
+                    context.after(delay, Event::Read { token, region_id, version, term }.into());
                 }
             }
         }
-        noted.into_iter().try_for_each(|number| self.input(Input::ReadNoted(number), hands))
+        noted.into_iter().try_for_each(|number| self.input(Input::ReadCleared(number), context))
     }
 }
 
 /// Stops the process if the step failed.
-fn ends_after(done: Done, hands: &mut Hands<'_>) {
+fn stop_on_error(done: StepResult, context: &mut ProcessContext<'_>) {
     if let Err(Failure(property, error)) = done {
-        fails(hands, property, &error.to_string());
+        fatal(context, property, &error.to_string());
     }
 }
 
 /// Samples the latency of the next disk operation, including any stall.
-fn disk_delay(hands: &mut Hands<'_>) -> Time {
-    let now = hands.now();
-    hands.disk.files.free_at(now) - now + hands.disk.files.latency()
+fn disk_delay(context: &mut ProcessContext<'_>) -> Time {
+    let now = context.now();
+    context.disk.files.free_at(now) - now + context.disk.files.latency()
 }
 
 /// Samples the delay between two steps of a reader thread.
-fn read_delay(hands: &mut Hands<'_>) -> Time {
-    let delay = exponential(hands.rng, hands.outside.options.read_delay);
-    if hands.rng.chance(0.02) { delay * 20 } else { delay }
+fn read_delay(context: &mut ProcessContext<'_>) -> Time {
+    let delay = exponential(context.rng, context.harness.options.read_delay);
+    if context.rng.chance(0.02) { delay * 20 } else { delay }
 }
 
 /// Sends a response to a client.
-fn answer(token: raftstore::store::Token, fate: Fate, hands: &mut Hands<'_>) {
-    hands.trace.note(token.0);
-    hands.line(|| format!("{token:?} {fate:?}"));
-    hands.outside.answer(token, fate);
+fn respond(token: raftstore::store::Token, outcome: Outcome, context: &mut ProcessContext<'_>) {
+    context.trace.note(token.0);
+    context.line(|| format!("{token:?} {outcome:?}"));
+    context.harness.respond(token, outcome);
 }
 
 /// Opens a store's request path. Writes the store identity first if the engine has none.
@@ -454,5 +453,6 @@ fn open_storage(
     if known.is_none() {
         identity::bootstrap(&**engine, &ident, &[]).expect("memory engine write should succeed");
     }
-    Storage::driven(Arc::clone(engine), clock, driven, options).expect("store should have an identity")
+    Storage::driven(Arc::clone(engine), clock, driven, options)
+        .expect("store should have an identity")
 }

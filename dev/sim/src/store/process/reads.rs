@@ -2,16 +2,19 @@
 
 use engine::{Engine, Snapshot};
 use raftstore::{
-    shell::Moment,
+    shell::ReadStamp,
     store::{Input, Request, Token, check_read},
 };
 use types::{Bytes, Cf, RegionId};
 
-use super::{Done, Event, FIRST_TOKEN, Fate, Hands, OrFails, StoreProcess, answer, read_delay};
+use super::{
+    Event, FIRST_TOKEN, OrViolates, Outcome, ProcessContext, StepResult, StoreProcess, read_delay,
+    respond,
+};
 use crate::{
     counts::count,
     store::{
-        judge::{Pairs, pairs},
+        invariants::{Pairs, pairs},
         txn,
     },
 };
@@ -22,26 +25,30 @@ const ENCODED_GROUP: usize = 9;
 impl StoreProcess {
     /// Runs the next step of a reader thread. A returned event must be handled by the store's core
     /// thread.
-    pub(super) fn reader_goes_on(&mut self, event: Event, hands: &mut Hands<'_>) -> Option<Event> {
+    pub(super) fn step_reader(
+        &mut self,
+        event: Event,
+        context: &mut ProcessContext<'_>,
+    ) -> Option<Event> {
         match event {
             Event::Txn(call) => {
-                hands.line(|| format!("receives {call:?}"));
-                let port = hands.outside.port.clone();
+                context.line(|| format!("receives {call:?}"));
+                let port = context.harness.port.clone();
                 let body = txn::serve(self.storage.clone(), port, *call);
                 self.futures.spawn(0, Box::pin(body));
                 None
             }
             Event::Request(request) => {
-                hands.line(|| format!("receives {request:?}"));
-                let moment = self.views.moment();
-                let snapshot = hands.disk.engine.snapshot();
+                context.line(|| format!("receives {request:?}"));
+                let moment = self.views.read_stamp();
+                let snapshot = context.disk.engine.snapshot();
                 let snapshot = snapshot.expect("memory engine snapshot should succeed");
-                let delay = read_delay(hands);
-                hands.after(delay, Event::LeaseRead(request, moment, snapshot).into());
+                let delay = read_delay(context);
+                context.after(delay, Event::LeaseRead(request, moment, snapshot).into());
                 None
             }
             Event::LeaseRead(request, moment, snapshot) => {
-                match self.read_by_lease(&request, moment, &*snapshot, hands) {
+                match self.read_by_lease(&request, moment, &*snapshot, context) {
                     true => None,
                     false => Some(Event::Store(Box::new(Input::Request(*request)))),
                 }
@@ -55,9 +62,9 @@ impl StoreProcess {
     fn read_by_lease(
         &mut self,
         request: &Request,
-        moment: Moment,
+        moment: ReadStamp,
         snapshot: &dyn Snapshot,
-        hands: &mut Hands<'_>,
+        context: &mut ProcessContext<'_>,
     ) -> bool {
         let range = self
             .views
@@ -67,10 +74,10 @@ impl StoreProcess {
             })
             .flatten();
         let Some(range) = range else { return false };
-        if let Some(wanted) = hands.outside.wanted.get(&request.token) {
-            let seen = raw(pairs(snapshot, &wanted.intersect(&range)));
+        if let Some(read_range) = context.harness.read_ranges.get(&request.token) {
+            let seen = raw(pairs(snapshot, &read_range.intersect(&range)));
             count("reads_by_lease");
-            answer(request.token, Fate::Read(seen), hands);
+            respond(request.token, Outcome::Read(seen), context);
         }
         true
     }
@@ -81,20 +88,23 @@ impl StoreProcess {
         &mut self,
         token: Token,
         (region_id, version, term): (RegionId, u64, u64),
-        hands: &mut Hands<'_>,
-    ) -> Done {
+        context: &mut ProcessContext<'_>,
+    ) -> StepResult {
         if FIRST_TOKEN <= token {
-            self.driver.may_read(token, term);
+            self.driver.grant_read(token, term);
             return Ok(());
         }
-        let Some(wanted) = hands.outside.wanted.get(&token) else { return Ok(()) };
-        let snapshot = hands.disk.engine.snapshot().expect("memory engine snapshot should succeed");
-        let fate = match check_read(&*snapshot, region_id, version, term) {
+        let Some(read_range) = context.harness.read_ranges.get(&token) else { return Ok(()) };
+        let snapshot =
+            context.disk.engine.snapshot().expect("memory engine snapshot should succeed");
+        let outcome = match check_read(&*snapshot, region_id, version, term) {
             // Only return keys that belong to the region.
-            Ok(region) => Fate::Read(raw(pairs(&*snapshot, &wanted.intersect(&region.range)))),
-            Err(refused) => Fate::Error(refused.or_fails("engine read succeeds")?),
+            Ok(region) => {
+                Outcome::Read(raw(pairs(&*snapshot, &read_range.intersect(&region.range))))
+            }
+            Err(rejected) => Outcome::Error(rejected.or_violates("engine read succeeds")?),
         };
-        answer(token, fate, hands);
+        respond(token, outcome, context);
         Ok(())
     }
 }

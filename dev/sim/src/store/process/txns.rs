@@ -5,7 +5,7 @@
 
 use raftstore::store::{Input, RequestKind, Token};
 
-use super::{Event, Hands, StoreProcess, read_delay};
+use super::{Event, ProcessContext, StoreProcess, read_delay};
 use crate::store::command;
 
 /// The first token used for requests from `storage`. Client requests use lower tokens.
@@ -18,7 +18,7 @@ impl StoreProcess {
     }
 
     /// Polls the woken futures and forwards the resulting `storage` requests to the store.
-    pub(in crate::store) fn poll(&mut self, hands: &mut Hands<'_>) {
+    pub(in crate::store) fn poll(&mut self, context: &mut ProcessContext<'_>) {
         self.futures.run();
         for mut input in self.driver.inputs() {
             if let Input::Request(request) = &mut input
@@ -26,8 +26,8 @@ impl StoreProcess {
             {
                 *command = command::of_txn(command);
             }
-            let delay = read_delay(hands);
-            hands.after(delay, Event::Store(Box::new(input)).into());
+            let delay = read_delay(context);
+            context.after(delay, Event::Store(Box::new(input)).into());
         }
     }
 }

@@ -15,17 +15,17 @@ use std::{
 };
 
 use client::{
-    Answer, Call, CallOptions, Error, KeyLayout, Pair, RegionCache, Request, Result,
-    call::{Input, Output, PieceId},
-    request::{Failure, Question, Reply, Route, RouteReply, StoreError, Target},
-    txn::{self, Answered, Command, Insistent, Machine, command::ReadAt},
+    Call, CallOptions, Error, KeyLayout, Pair, RegionCache, Request, Response, Result,
+    call::{Input, Output, SubRequestId},
+    request::{Failure, Reply, Route, RouteQuery, RouteReply, StoreError, Target},
+    txn::{self, Command, Machine, Retrying, TxnResponse, command::ReadAt},
 };
 use runtime::Rng;
-use scheduler::{Answer as Known, RegionInfo, Scheduler};
+use scheduler::{RegionInfo, Response as SchedulerResponse, Scheduler};
 use types::{Bytes, RegionError, RequestContext, TimeStamp};
 
 use super::{
-    Refusal, TxnCall, TxnPort, Wish, port,
+    CallError, Effect, TxnCall, TxnPort, port,
     tasks::{Body, Owner},
 };
 use crate::{
@@ -35,44 +35,44 @@ use crate::{
 };
 
 /// Newly spawned futures that have not been handed to the executor yet.
-pub(super) type Nursery = Rc<RefCell<Vec<(Owner, Body)>>>;
+pub(super) type SpawnQueue = Rc<RefCell<Vec<(Owner, Body)>>>;
 
 /// The result of a stale read or follower read of one key.
 #[derive(Debug)]
-pub(super) enum Look {
+pub(super) enum ReplicaRead {
     /// The key's value.
-    Saw(Option<Bytes>),
+    Value(Option<Bytes>),
     /// The replica can only serve stale reads up to this safe timestamp.
-    Ends(TimeStamp),
+    NotReady(TimeStamp),
     /// The read failed for another reason.
-    Fails,
+    Failed,
 }
 
 /// A client's timing and failure parameters.
 #[derive(Clone, Copy, Debug)]
-struct Manners {
+struct ClientOptions {
     /// The mean one-way network delay.
     delay: Time,
     think: Time,
     /// The probability of crashing at each step.
-    dies: f64,
+    crash_probability: f64,
     /// The timeout for a single RPC. `timeout` applies to a whole operation.
     attempt: Duration,
     timeout: Duration,
     /// The TTL of the client's locks.
     ttl: Duration,
     /// Whether replicas track a resolved timestamp, which stale reads need.
-    follows_the_past: bool,
+    supports_stale_reads: bool,
 }
 
 /// One transactional client, from its start until it crashes.
 pub(super) struct Client {
     number: usize,
     port: TxnPort,
-    nursery: Nursery,
+    spawn_queue: SpawnQueue,
     routes: RefCell<RegionCache>,
     rng: RefCell<Rng>,
-    manners: Manners,
+    config: ClientOptions,
     /// Whether the client has crashed.
     is_dead: Cell<bool>,
 }
@@ -81,26 +81,26 @@ impl Client {
     pub(super) fn new(
         number: usize,
         port: TxnPort,
-        nursery: Nursery,
+        spawn_queue: SpawnQueue,
         mut rng: Rng,
         options: &Options,
     ) -> Client {
-        let manners = Manners {
+        let config = ClientOptions {
             delay: options.request_delay,
             think: options.think,
-            dies: 0.001,
+            crash_probability: 0.001,
             attempt: Duration::from_micros(options.txn_attempt),
             timeout: Duration::from_micros(options.txn_timeout),
             ttl: Duration::from_secs_f64(log_uniform(&mut rng, 0.5, 5.0)),
-            follows_the_past: options.store.resolve_ticks != 0,
+            supports_stale_reads: options.store.resolve_ticks != 0,
         };
         let (routes, is_dead) = (RefCell::default(), Cell::new(false));
-        Client { number, port, nursery, routes, rng: RefCell::new(rng), manners, is_dead }
+        Client { number, port, spawn_queue, routes, rng: RefCell::new(rng), config, is_dead }
     }
 
     /// Disables crashes for this client.
-    pub(super) fn immortal(mut self) -> Client {
-        self.manners.dies = 0.0;
+    pub(super) fn without_crashes(mut self) -> Client {
+        self.config.crash_probability = 0.0;
         self
     }
 
@@ -110,12 +110,12 @@ impl Client {
 
     /// Returns the TTL of this client's locks.
     pub(super) fn ttl(&self) -> Duration {
-        self.manners.ttl
+        self.config.ttl
     }
 
     /// Returns the timeout for an operation.
     pub(super) fn timeout(&self) -> Duration {
-        self.manners.timeout
+        self.config.timeout
     }
 
     pub(super) fn seed(&self) -> u64 {
@@ -127,13 +127,13 @@ impl Client {
     }
 
     /// Returns true if stale reads are enabled in this run.
-    pub(super) fn follows_the_past(&self) -> bool {
-        self.manners.follows_the_past
+    pub(super) fn supports_stale_reads(&self) -> bool {
+        self.config.supports_stale_reads
     }
 
     /// Sleeps for a random think time.
     pub(super) async fn think(&self) {
-        let time = exponential(&mut self.rng(), self.manners.think) + 1;
+        let time = exponential(&mut self.rng(), self.config.think) + 1;
         self.port.sleep(time).await;
     }
 
@@ -143,28 +143,28 @@ impl Client {
 
     /// Asks the scheduler to advance the safe point to `wanted`. The request may be lost.
     pub(super) async fn safe_point(&self, wanted: TimeStamp) {
-        self.travel().await;
-        let (reply, answer) = port::answer();
-        self.port.wish(Wish::SafePoint(wanted, reply));
-        answer.await;
+        self.network_delay().await;
+        let (reply, response) = port::oneshot();
+        self.port.emit(Effect::SafePoint(wanted, reply));
+        response.await;
     }
 
     /// Spawns a background task, which is dropped if this client crashes.
     pub(super) fn spawn(&self, body: impl Future<Output = ()> + 'static) {
-        self.nursery.borrow_mut().push((self.number, Box::pin(body)));
+        self.spawn_queue.borrow_mut().push((self.number, Box::pin(body)));
     }
 
     /// Sleeps for one network hop.
-    async fn travel(&self) {
-        let time = exponential(&mut self.rng(), self.manners.delay) + 1;
+    async fn network_delay(&self) {
+        let time = exponential(&mut self.rng(), self.config.delay) + 1;
         self.port.sleep(time).await;
     }
 
     /// Crashes the client at random. If it has crashed, this never returns.
-    async fn live(&self) {
-        if self.is_dead.get() || self.rng().chance(self.manners.dies) {
+    async fn maybe_crash(&self) {
+        if self.is_dead.get() || self.rng().chance(self.config.crash_probability) {
             if !self.is_dead.replace(true) {
-                self.port.wish(Wish::Die(self.number));
+                self.port.emit(Effect::CrashClient(self.number));
             }
             pending::<()>().await;
         }
@@ -172,16 +172,16 @@ impl Client {
 
     /// Fetches a timestamp that is greater than all previously issued ones.
     pub(super) async fn timestamp(&self) -> Result<TimeStamp> {
-        self.travel().await;
-        let (reply, answer) = port::answer();
-        self.port.wish(Wish::Timestamp(reply));
-        let found = answer.await;
-        self.travel().await;
+        self.network_delay().await;
+        let (reply, response) = port::oneshot();
+        self.port.emit(Effect::Timestamp(reply));
+        let found = response.await;
+        self.network_delay().await;
         found.ok_or_else(|| Error::SchedulerUnreachable { failures: Vec::new() })
     }
 
     /// Fetches a timestamp, retrying until the scheduler responds.
-    pub(super) async fn some_timestamp(&self) -> TimeStamp {
+    pub(super) async fn timestamp_with_retry(&self) -> TimeStamp {
         loop {
             match self.timestamp().await {
                 Ok(ts) => return ts,
@@ -192,11 +192,11 @@ impl Client {
 
     /// Runs a state machine to completion.
     pub(super) async fn drive<M: Machine>(self: &Rc<Client>, machine: M) -> M::Result {
-        let mut machine = Insistent::new(machine, self.manners.timeout, self.seed());
+        let mut machine = Retrying::new(machine, self.config.timeout, self.seed());
         let mut input = txn::Input::Start;
         loop {
             let output = machine.step(self.now(), input);
-            self.live().await;
+            self.maybe_crash().await;
             input = match output {
                 txn::Output::Done(result) => return result,
                 txn::Output::Run { command, timeout } => {
@@ -213,15 +213,20 @@ impl Client {
 
     /// Runs a snapshot read.
     pub(super) async fn read(self: &Rc<Client>, command: Command) -> Result<Vec<Pair>> {
-        self.drive(txn::Read::new(command, self.manners.timeout, self.seed())).await
+        self.drive(txn::Read::new(command, self.config.timeout, self.seed())).await
     }
 
     /// Reads `key` at `version` from a random replica. A stale read uses the replica's local data,
     /// and a follower read first gets a read index from the leader.
-    pub(super) async fn look(&self, key: &Bytes, version: TimeStamp, is_back: bool) -> Look {
-        let question = Question::RegionOf(types::key::encode(key));
-        let Some(Ok(Route::Region { region, .. })) = self.route(question).await else {
-            return Look::Fails;
+    pub(super) async fn read_replica(
+        &self,
+        key: &Bytes,
+        version: TimeStamp,
+        is_stale: bool,
+    ) -> ReplicaRead {
+        let query = RouteQuery::RegionOf(types::key::encode(key));
+        let Some(Ok(Route::Region { region, .. })) = self.route(query).await else {
+            return ReplicaRead::Failed;
         };
         let peer = *pick(&mut self.rng(), &region.peers);
         let context = RequestContext {
@@ -229,138 +234,149 @@ impl Client {
             epoch: Some(region.epoch),
             peer_id: peer.id,
             store_id: peer.store_id,
-            replica_read: !is_back,
-            stale_read: is_back,
+            replica_read: !is_stale,
+            stale_read: is_stale,
             ..RequestContext::default()
         };
-        let (reply, answer) = port::answer();
+        let (reply, response) = port::oneshot();
         let at = ReadAt { version, resolved: Vec::new() };
         let command = Command::Get { key: key.clone(), at };
         let call = TxnCall { context, command, reply, is_cancelled: false };
-        let delay = exponential(&mut self.rng(), self.manners.delay) + 1;
-        self.port.wish(Wish::Send(delay, peer.store_id, Box::new(call)));
-        let patience = self.port.sleep(micros(self.manners.attempt));
-        match port::either(answer, patience).await {
-            Ok(Some(Ok(Answered { reply: txn::command::Reply::Pairs(mut pairs), .. }))) => {
-                Look::Saw(pairs.pop().map(|pair| pair.value))
+        let delay = exponential(&mut self.rng(), self.config.delay) + 1;
+        self.port.emit(Effect::Send(delay, peer.store_id, Box::new(call)));
+        let deadline = self.port.sleep(micros(self.config.attempt));
+        match port::either(response, deadline).await {
+            Ok(Some(Ok(TxnResponse { reply: txn::command::Reply::Pairs(mut pairs), .. }))) => {
+                ReplicaRead::Value(pairs.pop().map(|pair| pair.value))
             }
-            Ok(Some(Err(Refusal::Store(storage::Error::Region(
+            Ok(Some(Err(CallError::Store(storage::Error::Region(
                 RegionError::DataIsNotReady { safe_ts, .. },
             )))))
                 if safe_ts != TimeStamp::ZERO =>
             {
-                Look::Ends(safe_ts)
+                ReplicaRead::NotReady(safe_ts)
             }
-            _ => Look::Fails,
+            _ => ReplicaRead::Failed,
         }
     }
 
     /// Runs a follow-up command in the background, if there is one.
-    pub(super) fn leave(self: &Rc<Client>, then: Option<Command>) {
+    pub(super) fn run_in_background(self: &Rc<Client>, then: Option<Command>) {
         if let Some(command) = then {
             let client = Rc::clone(self);
             self.spawn(async move {
-                client.live().await;
+                client.maybe_crash().await;
                 // If this fails, other transactions resolve the locks when they encounter them.
-                let _ = client.run(command, client.manners.timeout).await;
+                let _ = client.run(command, client.config.timeout).await;
             });
         }
     }
 
     /// Runs a command across all regions that hold its keys.
-    async fn run(self: &Rc<Client>, command: Command, timeout: Duration) -> Result<Answered> {
+    async fn run(self: &Rc<Client>, command: Command, timeout: Duration) -> Result<TxnResponse> {
         let options =
-            CallOptions { timeout, attempt: self.manners.attempt, ..CallOptions::default() };
+            CallOptions { timeout, attempt: self.config.attempt, ..CallOptions::default() };
         let mut call = Call::new(Request::Txn(command), KeyLayout::TxnV1, options, self.seed());
-        let mut pieces: Vec<Pin<Box<dyn Future<Output = Input>>>> = Vec::new();
+        let mut in_flight: Vec<Pin<Box<dyn Future<Output = Input>>>> = Vec::new();
         let (mut input, mut outputs) = (Input::Start, Vec::new());
         loop {
             call.step(self.now(), input, &mut self.routes.borrow_mut(), &mut outputs);
             for output in outputs.drain(..) {
                 let client = Rc::clone(self);
-                pieces.push(match output {
-                    Output::Done(Ok(Answer::Txn(answered))) => return Ok(*answered),
-                    Output::Done(Ok(other)) => panic!("unexpected response to a transactional command: {other:?}"),
+                in_flight.push(match output {
+                    Output::Done(Ok(Response::Txn(answered))) => return Ok(*answered),
+                    Output::Done(Ok(other)) => {
+                        panic!("unexpected response to a transactional command: {other:?}")
+                    }
                     Output::Done(Err(error)) => return Err(error),
-                    Output::Send { piece, target, request: Request::Txn(command), timeout } => {
-                        Box::pin(async move { client.send(piece, target, command, timeout).await })
+                    Output::Send {
+                        piece: sub_request,
+                        target,
+                        request: Request::Txn(command),
+                        timeout,
+                    } => {
+                        Box::pin(
+                            async move { client.send(sub_request, target, command, timeout).await },
+                        )
                     }
-                    Output::Send { request, .. } => panic!("unexpected request for a transactional command: {request:?}"),
-                    Output::Ask { piece, question, .. } => {
-                        Box::pin(async move { client.ask(piece, question).await })
+                    Output::Send { request, .. } => {
+                        panic!("unexpected request for a transactional command: {request:?}")
                     }
-                    Output::Wait { piece, duration } => Box::pin(async move {
+                    Output::Ask { piece: sub_request, question: query, .. } => {
+                        Box::pin(async move { client.lookup(sub_request, query).await })
+                    }
+                    Output::Wait { piece: sub_request, duration } => Box::pin(async move {
                         client.port.sleep(micros(duration)).await;
-                        Input::Timer(piece)
+                        Input::Timer(sub_request)
                     }),
                 });
             }
-            input = port::next(&mut pieces).await;
+            input = port::next(&mut in_flight).await;
         }
     }
 
     /// Sends a routing query to the scheduler. Returns `None` if there is no response.
-    async fn route(&self, question: Question) -> Option<RouteReply> {
-        self.travel().await;
-        let (reply, answer) = port::answer();
-        self.port.wish(Wish::Ask(question, reply));
-        let found = answer.await;
-        self.travel().await;
+    async fn route(&self, query: RouteQuery) -> Option<RouteReply> {
+        self.network_delay().await;
+        let (reply, response) = port::oneshot();
+        self.port.emit(Effect::Lookup(query, reply));
+        let found = response.await;
+        self.network_delay().await;
         found
     }
 
-    async fn ask(&self, piece: PieceId, question: Question) -> Input {
-        let found = self.route(question).await;
+    async fn lookup(&self, sub_request: SubRequestId, query: RouteQuery) -> Input {
+        let found = self.route(query).await;
         let down = || Err(Error::SchedulerUnreachable { failures: Vec::new() });
-        Input::Route(piece, found.unwrap_or_else(down))
+        Input::Route(sub_request, found.unwrap_or_else(down))
     }
 
     async fn send(
         &self,
-        piece: PieceId,
+        sub_request: SubRequestId,
         target: Target,
         command: Command,
         timeout: Duration,
     ) -> Input {
-        let (reply, answer) = port::answer();
+        let (reply, response) = port::oneshot();
         let Target { store, context, .. } = target;
-        let mut delay = exponential(&mut self.rng(), self.manners.delay) + 1;
+        let mut delay = exponential(&mut self.rng(), self.config.delay) + 1;
         if self.rng().chance(0.01) {
             // Delay the request so much that it may arrive after the client has timed out.
-            delay += exponential(&mut self.rng(), 2 * micros(self.manners.attempt));
+            delay += exponential(&mut self.rng(), 2 * micros(self.config.attempt));
         }
         if self.rng().chance(0.02) {
             // Send a delayed duplicate whose response is discarded.
-            let (reply, _) = port::answer();
+            let (reply, _) = port::oneshot();
             let (command, later) = (command.clone(), exponential(&mut self.rng(), 200_000));
             let call = TxnCall { context, command, reply, is_cancelled: false };
-            self.port.wish(Wish::Send(delay + later, store, Box::new(call)));
+            self.port.emit(Effect::Send(delay + later, store, Box::new(call)));
         }
         let is_cancelled = self.rng().chance(0.7);
         let call = Box::new(TxnCall { context, command, reply, is_cancelled });
-        self.port.wish(Wish::Send(delay, store, call));
+        self.port.emit(Effect::Send(delay, store, call));
         let answered = async {
-            let answer = answer.await;
-            self.travel().await;
-            answer
+            let response = response.await;
+            self.network_delay().await;
+            response
         };
-        let answer = port::either(answered, self.port.sleep(micros(timeout))).await;
+        let response = port::either(answered, self.port.sleep(micros(timeout))).await;
         // Drop some responses.
-        let answer = if self.rng().chance(0.01) { Err(()) } else { answer };
+        let response = if self.rng().chance(0.01) { Err(()) } else { response };
         let lost = |reason: &str| Failure::NoAnswer(reason.to_owned());
-        match answer {
+        match response {
             Ok(Some(Ok(answered))) => {
-                Input::Reply(piece, Reply::Ok(Answer::Txn(Box::new(answered))))
+                Input::Reply(sub_request, Reply::Ok(Response::Txn(Box::new(answered))))
             }
-            Ok(Some(Err(Refusal::Unheard))) => {
-                Input::Failed(piece, Failure::NotSent("connection refused".to_owned()))
+            Ok(Some(Err(CallError::Undelivered))) => {
+                Input::Failed(sub_request, Failure::NotSent("connection refused".to_owned()))
             }
-            Ok(Some(Err(Refusal::Store(error)))) => match store_error(error) {
-                Ok(error) => Input::Reply(piece, Err(error)),
-                Err(reason) => Input::Failed(piece, Failure::NoAnswer(reason)),
+            Ok(Some(Err(CallError::Store(error)))) => match store_error(error) {
+                Ok(error) => Input::Reply(sub_request, Err(error)),
+                Err(reason) => Input::Failed(sub_request, Failure::NoAnswer(reason)),
             },
-            Ok(None) => Input::Failed(piece, lost("connection closed")),
-            Err(()) => Input::Failed(piece, lost("request timed out")),
+            Ok(None) => Input::Failed(sub_request, lost("connection closed")),
+            Err(()) => Input::Failed(sub_request, lost("request timed out")),
         }
     }
 }
@@ -377,20 +393,23 @@ fn store_error(error: storage::Error) -> Result<StoreError, String> {
 }
 
 /// Serves a routing query from the scheduler's state.
-pub(super) fn route(core: &Scheduler, question: Question) -> Option<Known<Route>> {
-    let region = |known: Known<Option<Arc<RegionInfo>>>| Known {
+pub(super) fn route(core: &Scheduler, query: RouteQuery) -> Option<SchedulerResponse<Route>> {
+    let region = |known: SchedulerResponse<Option<Arc<RegionInfo>>>| SchedulerResponse {
         value: known.value.map_or(Route::NoRegion, |info| Route::Region {
             region: info.region.clone(),
             leader: info.leader.map(|leader| leader.store_id),
         }),
         after: known.after,
     };
-    match question {
-        Question::RegionOf(key) => core.get_region(&key).ok().map(region),
-        Question::RegionBefore(key) => core.get_prev_region(&key).ok().map(region),
-        Question::Store(store) => {
-            let Known { value, after } = core.get_store(store).ok()?;
-            Some(Known { value: Route::Store { store, address: value.store.address }, after })
+    match query {
+        RouteQuery::RegionOf(key) => core.get_region(&key).ok().map(region),
+        RouteQuery::RegionBefore(key) => core.get_prev_region(&key).ok().map(region),
+        RouteQuery::Store(store) => {
+            let SchedulerResponse { value, after } = core.get_store(store).ok()?;
+            Some(SchedulerResponse {
+                value: Route::Store { store, address: value.store.address },
+                after,
+            })
         }
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct Version {
 impl Version {
     /// Returns true if the value is too long to be inlined in the write record, so that it is
     /// stored in the default column family.
-    pub(super) fn lies_beside(&self) -> bool {
+    pub(super) fn has_long_value(&self) -> bool {
         self.value.as_ref().is_some_and(|value| txn::SHORT_VALUE_MAX < value.len())
     }
 }
@@ -48,7 +48,7 @@ pub(in crate::store) struct SharedHistory(Arc<Mutex<History>>);
 impl SharedHistory {
     /// Records the changes that a replica applies. Every replica reports the same changes, and the
     /// first report is kept.
-    pub(in crate::store) fn applies(&self, changes: &[Modify]) {
+    pub(in crate::store) fn record(&self, changes: &[Modify]) {
         let mut history = self.lock();
         for change in changes {
             if let Modify::Put { cf: cf @ (Cf::Write | Cf::Default), key, value } = change
@@ -67,29 +67,30 @@ impl SharedHistory {
 
 impl History {
     fn add(&mut self, cf: Cf, at: &Bytes, value: &Bytes) -> Verdict {
-        let damaged =
-            || Violation::new("MVCC records are decodable", format!("{cf} {at:?}"));
+        let corrupt = || Violation::new("MVCC records are decodable", format!("{cf} {at:?}"));
         let split = txn::layout::split_version(at);
         let (key, ts) = split
             .and_then(|(key, ts)| Some((Bytes::from(types::key::decode_exact(key)?), ts)))
-            .ok_or_else(damaged)?;
+            .ok_or_else(corrupt)?;
         if cf == Cf::Default {
             self.values.insert((key, ts), value.clone());
             return Ok(());
         }
-        let write = Write::decode(value).map_err(|_| damaged())?;
+        let write = Write::decode(value).map_err(|_| corrupt())?;
         if write.kind == WriteKind::Rollback {
             return Ok(());
         }
         let value = (write.kind == WriteKind::Put).then(|| {
-            let beside = || self.values.get(&(key.clone(), write.start_ts)).cloned();
-            write.short_value.or_else(beside).unwrap_or_default()
+            let long_value = || self.values.get(&(key.clone(), write.start_ts)).cloned();
+            write.short_value.or_else(long_value).unwrap_or_default()
         });
         let version = Version { start_ts: write.start_ts, kind: write.kind, value };
         let versions = self.versions.entry(key.clone()).or_default();
         let known = versions.entry(ts).or_insert_with(|| version.clone());
         if known.start_ts != version.start_ts || known.kind != version.kind {
-            let details = format!("{key:?} has two versions at commit timestamp {ts}: {known:?} and {version:?}");
+            let details = format!(
+                "{key:?} has two versions at commit timestamp {ts}: {known:?} and {version:?}"
+            );
             return Err(Violation::new("one version per key and commit timestamp", details));
         }
         Ok(())
@@ -102,13 +103,13 @@ impl History {
 
     /// Returns the value that `lock` writes if it commits.
     pub(super) fn value_of(&self, key: &Bytes, lock: &txn::Lock) -> Option<Bytes> {
-        let beside = || self.values.get(&(key.clone(), lock.start_ts)).cloned();
-        lock.short_value.clone().or_else(beside)
+        let long_value = || self.values.get(&(key.clone(), lock.start_ts)).cloned();
+        lock.short_value.clone().or_else(long_value)
     }
 
     /// Returns the value of `key` at `read_ts`.
-    pub(super) fn at(&self, key: &Bytes, moment: TimeStamp) -> Option<&Bytes> {
-        let mut before = self.versions.get(key)?.range(..=moment).rev();
+    pub(super) fn at(&self, key: &Bytes, read_ts: TimeStamp) -> Option<&Bytes> {
+        let mut before = self.versions.get(key)?.range(..=read_ts).rev();
         before.find(|(_, version)| version.kind != WriteKind::Lock)?.1.value.as_ref()
     }
 

@@ -16,9 +16,9 @@
 //! | `isolation.rs` | Checks atomicity and snapshot isolation. |
 
 mod client;
-mod garbage;
+mod gc;
 mod history;
-mod judge;
+mod isolation;
 pub(super) mod port;
 mod server;
 mod session;
@@ -28,26 +28,28 @@ mod workload;
 use std::{cell::RefCell, collections::BTreeSet, fmt, rc::Rc};
 
 use ::client::{
-    request::{Question, RouteReply},
-    txn::{Answered, Command},
+    request::{RouteQuery, RouteReply},
+    txn::{Command, TxnResponse},
 };
 use runtime::Rng;
-use scheduler::Answer;
+use scheduler::Response;
 use txn::{KeyError, WaitFor, deadlock::Deadlocks};
 use types::{Bytes, RequestContext, StoreId, TimeStamp};
 
 use self::{
-    client::{Client, Nursery},
+    client::{Client, SpawnQueue},
     port::{Later, Port, Sender},
-    session::{Book, End},
+    session::{End, Recorder},
     tasks::Tasks,
 };
 pub(super) use self::{
-    garbage::{GcOptions, collect, record_seen},
+    gc::{GcOptions, collect, record_seen},
     history::SharedHistory,
-    server::{LatchesTxn, StoreTimestamps, resolve, serve},
+    server::{PinTxnMode, StoreTimestamps, resolve, serve},
 };
-use super::{judge::Pairs, machine::Hands, options::Options, process::Event, world::World};
+use super::{
+    invariants::Pairs, machine::ProcessContext, options::Options, process::Event, world::World,
+};
 use crate::{
     checker::Verdict,
     counts::count,
@@ -57,11 +59,11 @@ use crate::{
 };
 
 /// The channel through which futures request effects from the simulation.
-pub(super) type TxnPort = Port<Wish>;
+pub(super) type TxnPort = Port<Effect>;
 
 /// An effect that a future requests from the simulation.
 #[derive(Debug)]
-pub(super) enum Wish {
+pub(super) enum Effect {
     /// Runs a callback at a later time.
     Later(Later),
     /// Fetches a timestamp from the scheduler.
@@ -69,7 +71,7 @@ pub(super) enum Wish {
     /// Advances the scheduler's safe point to at least the given timestamp, and returns the result.
     SafePoint(TimeStamp, Sender<TimeStamp>),
     /// Looks up a region or store in the scheduler.
-    Ask(Question, Sender<RouteReply>),
+    Lookup(RouteQuery, Sender<RouteReply>),
     /// Delivers a request to a store after the given delay.
     Send(Time, StoreId, Box<TxnCall>),
     /// Adds an edge to the wait-for graph, and responds only if it creates a deadlock.
@@ -79,12 +81,12 @@ pub(super) enum Wish {
     /// Records the timestamp that a store has just persisted, and when the store requested it.
     Recorded(StoreId, (Time, TimeStamp)),
     /// Crashes a client immediately.
-    Die(usize),
+    CrashClient(usize),
 }
 
-impl From<Later> for Wish {
-    fn from(later: Later) -> Wish {
-        Wish::Later(later)
+impl From<Later> for Effect {
+    fn from(later: Later) -> Effect {
+        Effect::Later(later)
     }
 }
 
@@ -92,7 +94,7 @@ impl From<Later> for Wish {
 pub(super) struct TxnCall {
     pub(super) context: RequestContext,
     pub(super) command: Command,
-    pub(super) reply: Sender<Result<Answered, Refusal>>,
+    pub(super) reply: Sender<Result<TxnResponse, CallError>>,
     /// Whether the store cancels the request when the client abandons it.
     pub(super) is_cancelled: bool,
 }
@@ -106,9 +108,9 @@ impl fmt::Debug for TxnCall {
 
 /// The reason why a store did not execute a command.
 #[derive(Debug)]
-pub(super) enum Refusal {
+pub(super) enum CallError {
     /// The request never reached the store.
-    Unheard,
+    Undelivered,
     /// The store returned an error.
     Store(storage::Error),
 }
@@ -118,8 +120,8 @@ pub(super) struct Txns {
     options: Options,
     rng: Rng,
     keys: Rc<workload::Keys>,
-    nursery: Nursery,
-    book: Rc<RefCell<Book>>,
+    spawn_queue: SpawnQueue,
+    recorder: Rc<RefCell<Recorder>>,
     /// The number of clients created so far.
     clients: usize,
     /// The client that advances the safe point.
@@ -134,13 +136,13 @@ pub(super) struct Txns {
 impl Txns {
     pub(super) fn new(root: Seed, options: &Options) -> Txns {
         let mut rng = root.stream("transactions");
-        let keys = workload::Keys::draw(&mut rng, options);
+        let keys = workload::Keys::sample(&mut rng, options);
         Txns {
             options: options.clone(),
-            book: Rc::new(RefCell::new(Book::new(keys.registers.len()))),
+            recorder: Rc::new(RefCell::new(Recorder::new(keys.registers.len()))),
             keys: Rc::new(keys),
             rng,
-            nursery: Nursery::default(),
+            spawn_queue: SpawnQueue::default(),
             clients: 0,
             collector: 0,
             unserved: Rc::default(),
@@ -153,30 +155,30 @@ impl Txns {
     /// Starts all clients.
     pub(super) fn begin(&mut self, world: &mut World) {
         for _ in 0..self.options.txn_threads {
-            self.bear(world);
+            self.spawn_client(world);
         }
-        self.employ_collector(world);
+        self.spawn_gc_client(world);
     }
 
     /// Starts the client that advances the safe point, if GC is enabled.
-    fn employ_collector(&mut self, world: &mut World) {
+    fn spawn_gc_client(&mut self, world: &mut World) {
         let Some(options) = self.options.gc else { return };
         let client = Rc::new(self.client(world));
         self.collector = self.clients;
-        let body = Box::pin(garbage::keep_moving(client, options));
+        let body = Box::pin(gc::advance_safe_point(client, options));
         self.futures.spawn(self.clients, body);
     }
 
     /// Starts the liveness check after faults have ended. Every key must be locked, read and
     /// released again.
-    pub(super) fn demand(&mut self, world: &mut World) {
+    pub(super) fn require_progress(&mut self, world: &mut World) {
         // Tasks from an earlier check may keep running, but they update the old set.
         self.unserved = Rc::new(RefCell::new(self.keys.all().into_iter().collect()));
         for key in self.keys.all() {
-            let client = Rc::new(self.client(world).immortal());
-            let (book, unserved) = (Rc::clone(&self.book), Rc::clone(&self.unserved));
+            let client = Rc::new(self.client(world).without_crashes());
+            let (recorder, unserved) = (Rc::clone(&self.recorder), Rc::clone(&self.unserved));
             let body = Box::pin(async move {
-                workload::serve(&client, &key, &book).await;
+                workload::lock_until_success(&client, &key, &recorder).await;
                 unserved.borrow_mut().remove(&key);
             });
             self.futures.spawn(self.clients, body);
@@ -190,15 +192,15 @@ impl Txns {
 
     fn client(&mut self, world: &World) -> Client {
         self.clients += 1;
-        let (port, nursery) = (world.outside.port.clone(), Rc::clone(&self.nursery));
-        Client::new(self.clients, port, nursery, self.rng.fork(), &self.options)
+        let (port, spawn_queue) = (world.harness.port.clone(), Rc::clone(&self.spawn_queue));
+        Client::new(self.clients, port, spawn_queue, self.rng.fork(), &self.options)
     }
 
     /// Starts a new workload client with an empty region cache.
-    fn bear(&mut self, world: &mut World) {
+    fn spawn_client(&mut self, world: &mut World) {
         let client = Rc::new(self.client(world));
-        let (keys, book) = (Rc::clone(&self.keys), Rc::clone(&self.book));
-        let body = Box::pin(workload::run(client, keys, book));
+        let (keys, recorder) = (Rc::clone(&self.keys), Rc::clone(&self.recorder));
+        let body = Box::pin(workload::run(client, keys, recorder));
         self.futures.spawn(self.clients, body);
     }
 
@@ -206,101 +208,103 @@ impl Txns {
     pub(super) fn stop(&mut self) {
         self.stops = true;
         for client in 1..=self.clients {
-            self.futures.end(client);
+            self.futures.cancel(client);
         }
     }
 
     /// Polls futures and performs their effects until all of them are waiting for an event.
-    pub(super) fn turn(&mut self, world: &mut World) {
-        world.outside.port.set_now(world.now());
+    pub(super) fn run_until_idle(&mut self, world: &mut World) {
+        world.harness.port.set_now(world.now());
         loop {
             let mut ran = self.futures.is_woken();
             self.futures.run();
-            for machine in 0..world.outside.stores.len() {
+            for machine in 0..world.harness.stores.len() {
                 ran |= world.poll(machine);
             }
             for waker in switches::take_paused() {
                 let delay = exponential(&mut self.rng, self.options.read_delay) + 1;
                 world.later(delay, Box::new(|| waker.wake()));
             }
-            for (owner, body) in self.nursery.take() {
+            for (owner, body) in self.spawn_queue.take() {
                 self.futures.spawn(owner, body);
             }
-            let wishes = world.outside.port.take();
-            if !ran && wishes.is_empty() {
+            let effects = world.harness.port.take();
+            if !ran && effects.is_empty() {
                 return;
             }
-            for wish in wishes {
-                self.grant(world, wish);
+            for effect in effects {
+                self.perform(world, effect);
             }
         }
     }
 
-    fn grant(&mut self, world: &mut World, wish: Wish) {
-        match wish {
-            Wish::Later(Later { at, then }) => world.later(at.saturating_sub(world.now()), then),
-            Wish::Timestamp(_) if world.outside.is_old => {}
-            Wish::Timestamp(reply) => {
-                let known = world.outside.judge.latest_timestamp();
-                world.ask_any(Box::new(move |core, now| {
-                    let Answer { value, after } = core.tso(now, 1).ok()?;
-                    let then = move |hands: &mut Hands<'_>| {
-                        hands.line(|| format!("issues timestamp {value}"));
-                        let moment = (hands.life(), now.monotonic);
-                        hands.outside.judge.hears_timestamp(value, known, moment);
+    fn perform(&mut self, world: &mut World, effect: Effect) {
+        match effect {
+            Effect::Later(Later { at, then: respond }) => {
+                world.later(at.saturating_sub(world.now()), respond)
+            }
+            Effect::Timestamp(_) if world.harness.is_rolled_back => {}
+            Effect::Timestamp(reply) => {
+                let known = world.harness.checker.latest_timestamp();
+                world.call_any_scheduler(Box::new(move |core, now| {
+                    let Response { value, after } = core.tso(now, 1).ok()?;
+                    let respond = move |context: &mut ProcessContext<'_>| {
+                        context.line(|| format!("issues timestamp {value}"));
+                        let issued_at = (context.pid(), now.monotonic);
+                        context.harness.checker.on_timestamp(value, known, issued_at);
                         reply.send(value);
                     };
-                    Some((after, Box::new(then)))
+                    Some((after, Box::new(respond)))
                 }));
             }
-            Wish::SafePoint(wanted, reply) => {
-                let known = world.outside.safe_point;
-                world.ask_any(Box::new(move |core, now| {
-                    let Answer { value, after } = core.update_gc_safe_point(now, wanted).ok()?;
-                    let then = move |hands: &mut Hands<'_>| {
-                        hands.outside.hears_safe_point(value, known);
+            Effect::SafePoint(wanted, reply) => {
+                let known = world.harness.safe_point;
+                world.call_any_scheduler(Box::new(move |core, now| {
+                    let Response { value, after } = core.update_gc_safe_point(now, wanted).ok()?;
+                    let respond = move |context: &mut ProcessContext<'_>| {
+                        context.harness.on_safe_point(value, known);
                         reply.send(value);
                     };
-                    Some((after, Box::new(then)))
+                    Some((after, Box::new(respond)))
                 }));
             }
-            Wish::Ask(question, reply) => world.ask_any(Box::new(move |core, _| {
-                let Answer { value, after } = client::route(core, question)?;
-                Some((after, Box::new(move |_: &mut Hands<'_>| reply.send(Ok(value)))))
+            Effect::Lookup(query, reply) => world.call_any_scheduler(Box::new(move |core, _| {
+                let Response { value, after } = client::route(core, query)?;
+                Some((after, Box::new(move |_: &mut ProcessContext<'_>| reply.send(Ok(value)))))
             })),
-            Wish::Send(delay, store, call) => {
+            Effect::Send(delay, store, call) => {
                 if matches!(call.command, Command::Resolve { .. }) {
                     count("txn_locks_resolved");
                 }
-                match world.outside.machine_of(store) {
-                    Some(machine) => world.reach(delay, machine, Event::Txn(call).into()),
-                    None => call.reply.send(Err(Refusal::Unheard)),
+                match world.harness.machine_of(store) {
+                    Some(machine) => world.schedule_input(delay, machine, Event::Txn(call).into()),
+                    None => call.reply.send(Err(CallError::Undelivered)),
                 }
             }
-            Wish::Detect(edge, reply) => {
+            Effect::Detect(edge, reply) => {
                 // As in the server, the store that leads the first region holds the graph, and each
                 // new leader starts with an empty one.
                 let leader = world.leader_of(&[]).map(|(machine, _)| machine);
                 if leader != self.waits.0 {
                     self.waits = (leader, Deadlocks::new());
                 }
-                let circle =
+                let cycle =
                     leader.and_then(|_| self.waits.1.wait(edge.clone(), world.now() / 1_000));
-                if let Some(circle) = circle {
+                if let Some(cycle) = cycle {
                     count("txn_deadlocks");
-                    reply.send(circle.into_error(&edge));
+                    reply.send(cycle.into_error(&edge));
                 }
             }
-            Wish::Forget(edge) => self.waits.1.forget(&edge),
-            Wish::Recorded(store, recorded) => {
-                world.outside.recorded.insert(store, recorded);
+            Effect::Forget(edge) => self.waits.1.remove_edge(&edge),
+            Effect::Recorded(store, recorded) => {
+                world.harness.recorded.insert(store, recorded);
             }
-            Wish::Die(client) => {
-                self.futures.end(client);
+            Effect::CrashClient(client) => {
+                self.futures.cancel(client);
                 match self.stops {
                     true => {}
-                    false if client == self.collector => self.employ_collector(world),
-                    false => self.bear(world),
+                    false if client == self.collector => self.spawn_gc_client(world),
+                    false => self.spawn_client(world),
                 }
             }
         }
@@ -308,9 +312,9 @@ impl Txns {
 
     /// Returns the number of committed, aborted and indeterminate transactions.
     pub(super) fn counts(&self) -> [(&'static str, u64); 3] {
-        let book = self.book.borrow();
+        let recorder = self.recorder.borrow();
         let count = |is: fn(&End) -> bool| {
-            book.records.iter().filter(|record| is(&record.end)).count() as u64
+            recorder.records.iter().filter(|record| is(&record.end)).count() as u64
         };
         [
             ("txns_committed", count(|end| matches!(end, End::Committed(_)))),
@@ -320,9 +324,9 @@ impl Txns {
     }
 
     /// Checks all transactions against the final contents of the stores.
-    pub(super) fn judge(&mut self, world: &World, stored: &Pairs) -> Verdict {
-        let safe_point = world.outside.safe_point;
-        let book = &mut *self.book.borrow_mut();
-        judge::judge(&world.outside.history, (stored, safe_point), book, &self.keys)
+    pub(super) fn check(&mut self, world: &World, stored: &Pairs) -> Verdict {
+        let safe_point = world.harness.safe_point;
+        let recorder = &mut *self.recorder.borrow_mut();
+        isolation::check_all(&world.harness.history, (stored, safe_point), recorder, &self.keys)
     }
 }

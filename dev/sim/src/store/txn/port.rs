@@ -26,8 +26,8 @@ pub(in crate::store) struct Port<W>(Arc<Inner<W>>);
 struct Inner<W> {
     now: AtomicU64,
     /// Whether any effects are queued. This avoids taking the lock after every event.
-    has_wishes: AtomicBool,
-    wishes: Mutex<Vec<W>>,
+    has_effects: AtomicBool,
+    effects: Mutex<Vec<W>>,
 }
 
 impl<W> Clone for Port<W> {
@@ -38,8 +38,8 @@ impl<W> Clone for Port<W> {
 
 impl<W> Port<W> {
     pub(in crate::store) fn new() -> Port<W> {
-        let (now, has_wishes) = (AtomicU64::new(0), AtomicBool::new(false));
-        Port(Arc::new(Inner { now, has_wishes, wishes: Mutex::default() }))
+        let (now, has_effects) = (AtomicU64::new(0), AtomicBool::new(false));
+        Port(Arc::new(Inner { now, has_effects, effects: Mutex::default() }))
     }
 
     /// Returns the virtual time in microseconds.
@@ -57,15 +57,15 @@ impl<W> Port<W> {
     }
 
     /// Requests an effect.
-    pub(in crate::store) fn wish(&self, wish: W) {
-        lock(&self.0.wishes).push(wish);
-        self.0.has_wishes.store(true, Ordering::Relaxed);
+    pub(in crate::store) fn emit(&self, effect: W) {
+        lock(&self.0.effects).push(effect);
+        self.0.has_effects.store(true, Ordering::Relaxed);
     }
 
     /// Takes all effects that were requested since the last call.
     pub(in crate::store) fn take(&self) -> Vec<W> {
-        match self.0.has_wishes.swap(false, Ordering::Relaxed) {
-            true => std::mem::take(&mut lock(&self.0.wishes)),
+        match self.0.has_effects.swap(false, Ordering::Relaxed) {
+            true => std::mem::take(&mut lock(&self.0.effects)),
             false => Vec::new(),
         }
     }
@@ -75,12 +75,12 @@ impl<W: From<Later>> Port<W> {
     /// Sleeps for `micros` microseconds of virtual time.
     pub(in crate::store) async fn sleep(&self, micros: Time) {
         let until = self.now() + micros;
-        let mut asked = false;
+        let mut scheduled = false;
         std::future::poll_fn(|cx| {
             if until <= self.now() {
                 return Poll::Ready(());
             }
-            if !std::mem::replace(&mut asked, true) {
+            if !std::mem::replace(&mut scheduled, true) {
                 let waker = cx.waker().clone();
                 self.later(micros, Box::new(|| waker.wake()));
             }
@@ -91,7 +91,7 @@ impl<W: From<Later>> Port<W> {
 
     /// Runs a callback after `micros` microseconds, even if the caller has been dropped by then.
     pub(in crate::store) fn later(&self, micros: Time, then: Box<dyn FnOnce() + Send>) {
-        self.wish(W::from(Later { at: self.now() + micros, then }));
+        self.emit(W::from(Later { at: self.now() + micros, then }));
     }
 }
 
@@ -110,13 +110,13 @@ impl fmt::Debug for Later {
 /// The shared state of a one-shot channel.
 #[derive(Debug)]
 struct Slot<T> {
-    answer: Option<T>,
+    value: Option<T>,
     is_over: bool,
     waker: Option<Waker>,
     /// Whether the receiver was dropped. The waker below belongs to a sender that is waiting for
     /// this.
-    is_given_up: bool,
-    given_up: Option<Waker>,
+    is_closed: bool,
+    closed: Option<Waker>,
 }
 
 /// The sending half of a one-shot channel. Dropping it without sending resolves the receiver to
@@ -130,26 +130,26 @@ pub(in crate::store) struct Sender<T>(Arc<Mutex<Slot<T>>>);
 pub(in crate::store) struct Receiver<T>(Arc<Mutex<Slot<T>>>);
 
 /// Creates a one-shot channel.
-pub(in crate::store) fn answer<T>() -> (Sender<T>, Receiver<T>) {
-    let (answer, waker, given_up) = (None, None, None);
-    let slot = Slot { answer, is_over: false, waker, is_given_up: false, given_up };
+pub(in crate::store) fn oneshot<T>() -> (Sender<T>, Receiver<T>) {
+    let (value, waker, closed) = (None, None, None);
+    let slot = Slot { value, is_over: false, waker, is_closed: false, closed };
     let slot = Arc::new(Mutex::new(slot));
     (Sender(Arc::clone(&slot)), Receiver(slot))
 }
 
 impl<T> Sender<T> {
-    pub(in crate::store) fn send(self, answer: T) {
-        lock(&self.0).answer = Some(answer);
+    pub(in crate::store) fn send(self, value: T) {
+        lock(&self.0).value = Some(value);
     }
 
     /// Completes when the receiver is dropped.
-    pub(in crate::store) async fn given_up(&self) {
+    pub(in crate::store) async fn closed(&self) {
         std::future::poll_fn(|cx| {
             let mut slot = lock(&self.0);
-            if slot.is_given_up {
+            if slot.is_closed {
                 return Poll::Ready(());
             }
-            slot.given_up = Some(cx.waker().clone());
+            slot.closed = Some(cx.waker().clone());
             Poll::Pending
         })
         .await;
@@ -160,8 +160,8 @@ impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         let waker = {
             let mut slot = lock(&self.0);
-            slot.is_given_up = true;
-            slot.given_up.take()
+            slot.is_closed = true;
+            slot.closed.take()
         };
         if let Some(waker) = waker {
             waker.wake();
@@ -187,8 +187,8 @@ impl<T> Future for Receiver<T> {
 
     fn poll(self: Pin<&mut Receiver<T>>, cx: &mut Context<'_>) -> Poll<Option<T>> {
         let mut slot = lock(&self.0);
-        match slot.answer.take() {
-            Some(answer) => Poll::Ready(Some(answer)),
+        match slot.value.take() {
+            Some(value) => Poll::Ready(Some(value)),
             None if slot.is_over => Poll::Ready(None),
             None => {
                 slot.waker = Some(cx.waker().clone());
@@ -205,7 +205,7 @@ pub(in crate::store) async fn either<A, B>(
 ) -> Result<A, B> {
     let (mut first, mut second) = (std::pin::pin!(first), std::pin::pin!(second));
     std::future::poll_fn(|cx| match first.as_mut().poll(cx) {
-        Poll::Ready(answer) => Poll::Ready(Ok(answer)),
+        Poll::Ready(value) => Poll::Ready(Ok(value)),
         Poll::Pending => second.as_mut().poll(cx).map(Err),
     })
     .await

@@ -3,39 +3,40 @@
 use std::time::Duration;
 
 use client::txn::{
-    Answered, Command,
+    Command, TxnResponse,
     command::{ReadAt, Reply},
     direct,
 };
 use engine::Snapshot;
 use storage::{
-    Asking, KeyModeLatch, Latching, Pending, Storage, Timestamps, Waiting, Wanted, user_range,
+    KeyModePinner, LockWaitEnv, PinKeyModeFuture, ReadTarget, Storage, TimestampFuture,
+    TimestampOracle, WaitFuture, user_range,
 };
 use txn::{KeyError, LockInfo, Read, WaitFor, commands};
 use types::{KeyMode, Region, RequestContext, TimeStamp};
 
-use super::{Refusal, TxnCall, TxnPort, Wish, port};
+use super::{CallError, Effect, TxnCall, TxnPort, port};
 use crate::world::Time;
 
 /// Fetches timestamps for a store from the simulated scheduler.
 #[derive(Debug)]
 pub(in crate::store) struct StoreTimestamps(pub(in crate::store) TxnPort);
 
-impl Timestamps for StoreTimestamps {
-    fn timestamp(&self) -> Asking {
-        let (reply, answer) = port::answer();
-        self.0.wish(Wish::Timestamp(reply));
-        Box::pin(async move { answer.await.ok_or_else(|| "scheduler is unavailable".to_owned()) })
+impl TimestampOracle for StoreTimestamps {
+    fn timestamp(&self) -> TimestampFuture {
+        let (reply, response) = port::oneshot();
+        self.0.emit(Effect::Timestamp(reply));
+        Box::pin(async move { response.await.ok_or_else(|| "scheduler is unavailable".to_owned()) })
     }
 }
 
 /// Always pins the key mode to transactional. The simulator's raw writes do not go through
 /// `storage`.
 #[derive(Debug)]
-pub(in crate::store) struct LatchesTxn;
+pub(in crate::store) struct PinTxnMode;
 
-impl KeyModeLatch for LatchesTxn {
-    fn latch(&self, _: KeyMode) -> Latching {
+impl KeyModePinner for PinTxnMode {
+    fn pin_key_mode(&self, _: KeyMode) -> PinKeyModeFuture {
         Box::pin(std::future::ready(Ok(KeyMode::Txn)))
     }
 }
@@ -45,12 +46,12 @@ impl KeyModeLatch for LatchesTxn {
 pub(in crate::store) async fn serve(storage: Storage, port: TxnPort, call: TxnCall) {
     let TxnCall { context, command, reply, is_cancelled } = call;
     let store = Store { storage: &storage, port: &port, context: &context };
-    let answer = match is_cancelled {
-        true => port::either(store.carry_out(command), reply.given_up()).await,
-        false => Ok(store.carry_out(command).await),
+    let response = match is_cancelled {
+        true => port::either(store.execute(command), reply.closed()).await,
+        false => Ok(store.execute(command).await),
     };
-    if let Ok(answer) = answer {
-        reply.send(answer.map_err(Refusal::Store));
+    if let Ok(response) = response {
+        reply.send(response.map_err(CallError::Store));
     }
 }
 
@@ -70,10 +71,10 @@ struct Store<'a> {
 }
 
 impl Store<'_> {
-    async fn carry_out(&self, command: Command) -> storage::Result<Answered> {
+    async fn execute(&self, command: Command) -> storage::Result<TxnResponse> {
         match command {
             Command::Get { key, at } => {
-                let wanted = Wanted::Keys(std::slice::from_ref(&key));
+                let wanted = ReadTarget::Keys(std::slice::from_ref(&key));
                 let read = |read: &Read<'_>, snapshot: &dyn Snapshot, _: &Region| {
                     direct::read_key(read, snapshot, &key)
                 };
@@ -83,14 +84,14 @@ impl Store<'_> {
                 let read = |read: &Read<'_>, snapshot: &dyn Snapshot, _: &Region| {
                     direct::read_keys(read, snapshot, &keys)
                 };
-                self.read(Wanted::Keys(&keys), &at, read).await
+                self.read(ReadTarget::Keys(&keys), &at, read).await
             }
             Command::Scan { range, limit, keys_only, direction, at } => {
                 let read = |read: &Read<'_>, snapshot: &dyn Snapshot, region: &Region| {
                     let range = range.intersect(&user_range(region));
                     direct::scan(read, snapshot, &range, limit, keys_only, direction)
                 };
-                self.read(Wanted::Range(&range), &at, read).await
+                self.read(ReadTarget::Range(&range), &at, read).await
             }
             Command::Prewrite(prewrite) => {
                 self.write(direct::prewrite(prewrite), direct::prewritten).await
@@ -98,7 +99,7 @@ impl Store<'_> {
             Command::Commit { keys, start_ts, commit_ts, .. } => {
                 let missing_is_success = false;
                 let commit = commands::Commit { keys, start_ts, commit_ts, missing_is_success };
-                self.write(commit, |commit_ts| Answered::ok(Reply::Committed(commit_ts))).await
+                self.write(commit, |commit_ts| TxnResponse::ok(Reply::Committed(commit_ts))).await
             }
             Command::Rollback { keys, start_ts } => {
                 self.write(commands::BatchRollback { keys, start_ts }, done).await
@@ -106,7 +107,7 @@ impl Store<'_> {
             Command::Lock(lock) => {
                 let keys = lock.keys.clone();
                 let locked = self.storage.txn_lock(self.context, direct::lock(lock), self);
-                Ok(answered(locked.await?, |answer| direct::locked(keys, answer)))
+                Ok(to_response(locked.await?, |answer| direct::locked(keys, answer)))
             }
             Command::Unlock { keys, start_ts, for_update_ts } => {
                 let rollback = commands::PessimisticRollback { keys, start_ts, for_update_ts };
@@ -132,35 +133,39 @@ impl Store<'_> {
 
     async fn read(
         &self,
-        wanted: Wanted<'_>,
+        wanted: ReadTarget<'_>,
         at: &ReadAt,
-        read: impl FnOnce(&Read<'_>, &dyn Snapshot, &Region) -> txn::Result<Answered>,
-    ) -> storage::Result<Answered> {
+        read: impl FnOnce(&Read<'_>, &dyn Snapshot, &Region) -> txn::Result<TxnResponse>,
+    ) -> storage::Result<TxnResponse> {
         let resolved = direct::resolved(at);
         let by = Read { resolved: &resolved, ..Read::at(at.version) };
         let read = self.storage.txn_read(self.context, wanted, &by, read);
-        Ok(answered(read.await?, |answered| answered))
+        Ok(to_response(read.await?, |answered| answered))
     }
 
     async fn write<C: commands::Command>(
         &self,
         command: C,
-        answer: impl FnOnce(C::Answer) -> Answered,
-    ) -> storage::Result<Answered> {
-        Ok(answered(self.storage.txn_write(self.context, command).await?, answer))
+        convert: impl FnOnce(C::Response) -> TxnResponse,
+    ) -> storage::Result<TxnResponse> {
+        Ok(to_response(self.storage.txn_write(self.context, command).await?, convert))
     }
 }
 
-impl Waiting for Store<'_> {
-    fn sleep(&self, duration: Duration) -> Pending<'_, ()> {
+impl LockWaitEnv for Store<'_> {
+    fn sleep(&self, duration: Duration) -> WaitFuture<'_, ()> {
         Box::pin(self.port.sleep(micros(duration)))
     }
 
-    fn later(&self, after: Duration, then: Box<dyn FnOnce() + Send>) {
+    fn run_after(&self, after: Duration, then: Box<dyn FnOnce() + Send>) {
         self.port.later(micros(after), then);
     }
 
-    fn deadlock<'a>(&'a self, start_ts: TimeStamp, locked: &'a LockInfo) -> Pending<'a, KeyError> {
+    fn deadlock<'a>(
+        &'a self,
+        start_ts: TimeStamp,
+        locked: &'a LockInfo,
+    ) -> WaitFuture<'a, KeyError> {
         let (key, tag) = (locked.key.clone(), Default::default());
         let edge = WaitFor { start_ts, wait_for_ts: locked.start_ts, key, tag };
         Box::pin(deadlock(self.port, edge))
@@ -170,16 +175,16 @@ impl Waiting for Store<'_> {
 /// Adds an edge to the wait-for graph, and completes only if the edge creates a cycle. The edge is
 /// removed when the future is dropped.
 async fn deadlock(port: &TxnPort, edge: WaitFor) -> KeyError {
-    struct Waits<'a>(&'a TxnPort, WaitFor);
-    impl Drop for Waits<'_> {
+    struct EdgeGuard<'a>(&'a TxnPort, WaitFor);
+    impl Drop for EdgeGuard<'_> {
         fn drop(&mut self) {
-            self.0.wish(Wish::Forget(self.1.clone()));
+            self.0.emit(Effect::Forget(self.1.clone()));
         }
     }
-    let (reply, answer) = port::answer();
-    port.wish(Wish::Detect(edge.clone(), reply));
-    let _waits = Waits(port, edge);
-    match answer.await {
+    let (reply, response) = port::oneshot();
+    port.emit(Effect::Detect(edge.clone(), reply));
+    let _guard = EdgeGuard(port, edge);
+    match response.await {
         Some(error) => error,
         None => std::future::pending().await,
     }
@@ -190,13 +195,16 @@ fn micros(duration: Duration) -> Time {
 }
 
 /// Converts the result of a command to the client's response type.
-fn answered<T>(result: Result<T, KeyError>, answer: impl FnOnce(T) -> Answered) -> Answered {
+fn to_response<T>(
+    result: Result<T, KeyError>,
+    convert: impl FnOnce(T) -> TxnResponse,
+) -> TxnResponse {
     match result {
-        Ok(found) => answer(found),
-        Err(error) => Answered::refused(vec![direct::key_error(error)]),
+        Ok(found) => convert(found),
+        Err(error) => TxnResponse::rejected(vec![direct::key_error(error)]),
     }
 }
 
-fn done<T>(_: T) -> Answered {
-    Answered::ok(Reply::Done)
+fn done<T>(_: T) -> TxnResponse {
+    TxnResponse::ok(Reply::Done)
 }

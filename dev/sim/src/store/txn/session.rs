@@ -6,7 +6,7 @@ use std::{cell::RefCell, rc::Rc};
 use check::{append, history};
 use client::{
     Error, Pair, Result,
-    txn::{Commit, CommitMode, HeartBeat, Lock, Locking, Lookup, Transaction, lock::Wish},
+    txn::{Commit, CommitMode, HeartBeat, Lock, Locking, Lookup, Transaction, lock::LockIntent},
 };
 use types::{Bytes, TimeStamp};
 
@@ -54,7 +54,7 @@ pub(super) enum End {
 
 /// Records all transactions of a run.
 #[derive(Debug, Default)]
-pub(super) struct Book {
+pub(super) struct Recorder {
     pub(super) records: Vec<Record>,
     /// The highest commit timestamp that was acknowledged to any client.
     pub(super) latest: TimeStamp,
@@ -62,18 +62,18 @@ pub(super) struct Book {
     pub(super) lists: append::History,
     /// The history of each register.
     pub(super) registers: Vec<history::History>,
-    last_moment: u64,
+    logical_clock: u64,
 }
 
-impl Book {
-    pub(super) fn new(registers: usize) -> Book {
-        Book { registers: vec![history::History::default(); registers], ..Book::default() }
+impl Recorder {
+    pub(super) fn new(registers: usize) -> Recorder {
+        Recorder { registers: vec![history::History::default(); registers], ..Recorder::default() }
     }
 
     /// Returns a unique, increasing number, used as a logical time or as a unique value.
-    pub(super) fn moment(&mut self) -> u64 {
-        self.last_moment += 1;
-        self.last_moment
+    pub(super) fn next_time(&mut self) -> u64 {
+        self.logical_clock += 1;
+        self.logical_clock
     }
 }
 
@@ -81,29 +81,29 @@ impl Book {
 pub(super) struct Session {
     client: Rc<Client>,
     core: Transaction,
-    book: Rc<RefCell<Book>>,
+    recorder: Rc<RefCell<Recorder>>,
     number: usize,
     /// Dropping this stops the transaction's lock heartbeats.
-    lives: Option<Sender<()>>,
+    heartbeat_guard: Option<Sender<()>>,
 }
 
 impl Session {
     pub(super) async fn begin(
         client: &Rc<Client>,
-        book: &Rc<RefCell<Book>>,
+        recorder: &Rc<RefCell<Recorder>>,
         locking: Locking,
         mode: CommitMode,
     ) -> Session {
-        let known = book.borrow().latest;
-        let start_ts = client.some_timestamp().await;
+        let known = recorder.borrow().latest;
+        let start_ts = client.timestamp_with_retry().await;
         let core = Transaction::new(start_ts, locking, mode, client.now());
         let number = {
-            let records = &mut book.borrow_mut().records;
+            let records = &mut recorder.borrow_mut().records;
             records.push(Record { start_ts, known, ..Record::default() });
             records.len() - 1
         };
-        let (client, book) = (Rc::clone(client), Rc::clone(book));
-        Session { client, core, book, number, lives: None }
+        let (client, recorder) = (Rc::clone(client), Rc::clone(recorder));
+        Session { client, core, recorder, number, heartbeat_guard: None }
     }
 
     pub(super) fn start_ts(&self) -> TimeStamp {
@@ -115,7 +115,7 @@ impl Session {
     }
 
     fn note(&self, note: impl FnOnce(&mut Record)) {
-        note(&mut self.book.borrow_mut().records[self.number]);
+        note(&mut self.recorder.borrow_mut().records[self.number]);
     }
 
     /// Reads a key.
@@ -131,8 +131,8 @@ impl Session {
 
     /// Reads several keys in one batch.
     pub(super) async fn get_all(&mut self, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>> {
-        let (mut found, ask) = self.core.batch_get(keys);
-        if let Some(command) = ask {
+        let (mut found, request) = self.core.batch_get(keys);
+        if let Some(command) = request {
             let pairs = self.client.read(command).await?;
             let value = |key: &Bytes| {
                 pairs.iter().find(|pair| pair.key == *key).map(|pair| pair.value.clone())
@@ -153,18 +153,18 @@ impl Session {
     pub(super) async fn get_for_update(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
         if self.core.locking() == Locking::Optimistic {
             let value = self.get(key).await?;
-            self.core.touch([key.clone()]);
+            self.core.lock_at_commit([key.clone()]);
             return Ok(value);
         }
         if self.core.locked_value(key).is_none() {
-            self.lock(key, Wish::Values).await?;
+            self.lock(key, LockIntent::Values).await?;
         }
         Ok(self.core.locked_value(key).flatten())
     }
 
     pub(super) async fn put(&mut self, key: &Bytes, value: Bytes) -> Result<()> {
         if self.core.locking() == Locking::Pessimistic {
-            self.lock(key, Wish::Nothing).await?;
+            self.lock(key, LockIntent::Nothing).await?;
         }
         self.core.put(key.clone(), value.clone());
         self.note(|record| {
@@ -174,16 +174,16 @@ impl Session {
         Ok(())
     }
 
-    async fn lock(&mut self, key: &Bytes, wish: Wish) -> Result<()> {
-        let Some(mut plan) = self.core.lock_plan([key.clone()], wish) else { return Ok(()) };
+    async fn lock(&mut self, key: &Bytes, lock_mode: LockIntent) -> Result<()> {
+        let Some(mut plan) = self.core.lock_plan([key.clone()], lock_mode) else { return Ok(()) };
         plan.ttl = self.client.ttl();
         let (timeout, seed) = (self.client.timeout(), self.client.seed());
         let finished = self.client.drive(Lock::new(plan.clone(), timeout, seed)).await;
-        self.client.leave(finished.then);
+        self.client.run_in_background(finished.then);
         let locked = finished.result?;
-        if self.lives.is_none() {
-            let (lives, ended) = port::answer();
-            self.lives = Some(lives);
+        if self.heartbeat_guard.is_none() {
+            let (heartbeat_guard, ended) = port::oneshot();
+            self.heartbeat_guard = Some(heartbeat_guard);
             let (primary, start_ts) = (plan.primary.clone(), plan.start_ts);
             let beat = HeartBeat::new(primary, start_ts, plan.began, plan.ttl);
             let client = Rc::clone(&self.client);
@@ -193,7 +193,8 @@ impl Session {
         }
         let as_of = locked.for_update_ts;
         self.core.on_locked(plan, locked);
-        let value = (wish == Wish::Values).then(|| self.core.locked_value(key).flatten());
+        let value =
+            (lock_mode == LockIntent::Values).then(|| self.core.locked_value(key).flatten());
         let key = key.clone();
         self.note(|record| record.locked.push(LockedKey { key, as_of, value }));
         Ok(())
@@ -206,8 +207,8 @@ impl Session {
         plan.ttl = self.client.ttl();
         let (timeout, seed) = (self.client.timeout(), self.client.seed());
         let finished = self.client.drive(Commit::new(plan, timeout, seed)).await;
-        self.lives = None;
-        self.client.leave(finished.then);
+        self.heartbeat_guard = None;
+        self.client.run_in_background(finished.then);
         let end = match &finished.result {
             Ok(commit_ts) => End::Committed(commit_ts.unwrap_or_default()),
             Err(Error::Undetermined { .. }) => End::Unknown,
@@ -215,16 +216,16 @@ impl Session {
         };
         self.note(|record| record.end = end);
         if let Ok(Some(commit_ts)) = finished.result {
-            let mut book = self.book.borrow_mut();
-            book.latest = book.latest.max(commit_ts);
+            let mut recorder = self.recorder.borrow_mut();
+            recorder.latest = recorder.latest.max(commit_ts);
         }
         finished.result
     }
 
     /// Rolls the transaction back.
     pub(super) fn rollback(mut self) {
-        self.lives = None;
+        self.heartbeat_guard = None;
         self.note(|record| record.end = End::Aborted);
-        self.client.leave(self.core.rollback());
+        self.client.run_in_background(self.core.rollback());
     }
 }

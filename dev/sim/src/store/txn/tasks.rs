@@ -31,13 +31,13 @@ struct Woken {
     tasks: Mutex<Vec<u64>>,
 }
 
-struct Bell {
+struct TaskWaker {
     task: u64,
     woken: Arc<Woken>,
 }
 
-impl Wake for Bell {
-    fn wake(self: Arc<Bell>) {
+impl Wake for TaskWaker {
+    fn wake(self: Arc<TaskWaker>) {
         self.woken.push(self.task);
     }
 }
@@ -71,13 +71,13 @@ impl Tasks {
     /// Adds a task. It is first polled by the next [`run`](Tasks::run).
     pub(in crate::store) fn spawn(&mut self, owner: Owner, body: Body) {
         self.last += 1;
-        let bell = Bell { task: self.last, woken: Arc::clone(&self.woken) };
+        let waker = TaskWaker { task: self.last, woken: Arc::clone(&self.woken) };
         self.woken.push(self.last);
-        self.tasks.insert(self.last, Task { owner, body, waker: Waker::from(Arc::new(bell)) });
+        self.tasks.insert(self.last, Task { owner, body, waker: Waker::from(Arc::new(waker)) });
     }
 
     /// Drops all tasks of `owner`.
-    pub(in crate::store) fn end(&mut self, owner: Owner) {
+    pub(in crate::store) fn cancel(&mut self, owner: Owner) {
         // Drop the tasks one at a time, because dropping one may wake others.
         let gone: Vec<u64> =
             self.tasks.iter().filter(|(_, task)| task.owner == owner).map(|(id, _)| *id).collect();

@@ -47,8 +47,8 @@ impl Storage for Disk {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot, StorageError> {
-        if let Some(left) = self.late_snapshots.get().checked_sub(1) {
-            self.late_snapshots.set(left);
+        if let Some(remaining) = self.late_snapshots.get().checked_sub(1) {
+            self.late_snapshots.set(remaining);
             return Err(StorageError::Unavailable);
         }
         self.log.snapshot(request_index, to)

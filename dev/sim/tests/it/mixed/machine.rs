@@ -7,8 +7,8 @@ use raft::{ConfState, Entry, HardState, MemStorage, Snapshot, SnapshotMeta};
 use runtime::Rng;
 
 use super::{
-    judge::{BASE_INDEX, BASE_TERM},
-    node::{AnyNode, Kind, Letter, Settings, Work},
+    checker::{BASE_INDEX, BASE_TERM},
+    node::{AnyMessage, AnyNode, Kind, Settings, Work},
     values::{bytes_to_number, number_to_bytes},
 };
 
@@ -30,7 +30,7 @@ pub(crate) struct Machine {
     /// The implementation that sent the latest snapshot.
     pub(crate) snapshot_from: Option<Kind>,
     /// The implementation and term of the leader that last sent `TimeoutNow` to this node.
-    pub(crate) asked_by: Option<(Kind, u64)>,
+    pub(crate) transfer_from: Option<(Kind, u64)>,
 }
 
 /// A write that is not yet durable.
@@ -43,7 +43,7 @@ pub(crate) struct Write {
 pub(crate) struct Synced {
     pub(crate) hard_state: Option<HardState>,
     pub(crate) restored: Option<SnapshotMeta>,
-    pub(crate) letters: Vec<Letter>,
+    pub(crate) messages: Vec<AnyMessage>,
 }
 
 impl Machine {
@@ -71,7 +71,7 @@ impl Machine {
             writes: VecDeque::new(),
             to_apply: VecDeque::new(),
             snapshot_from: None,
-            asked_by: None,
+            transfer_from: None,
         }
     }
 
@@ -82,7 +82,7 @@ impl Machine {
         let mut log = self.durable.clone();
         log.set_conf_state(self.conf.clone());
         self.node = Some(AnyNode::start(self.kind, self.id, self.settings, log, self.applied, rng));
-        self.keep_image();
+        self.refresh_snapshot();
     }
 
     /// Crashes the node, discarding all state that is not durable.
@@ -91,11 +91,11 @@ impl Machine {
         self.incarnation += 1;
         self.writes.clear();
         self.to_apply.clear();
-        self.asked_by = None;
+        self.transfer_from = None;
     }
 
     /// Queues a write that becomes durable at `due`.
-    pub(crate) fn order_write(&mut self, due: u64, work: Work) {
+    pub(crate) fn queue_write(&mut self, due: u64, work: Work) {
         self.writes.push_back(Write { due, work });
     }
 
@@ -113,7 +113,7 @@ impl Machine {
         if let Some(node) = &mut self.node {
             node.persisted(work.number, index);
         }
-        Synced { hard_state: work.hard_state, restored, letters: work.letters_after_sync }
+        Synced { hard_state: work.hard_state, restored, messages: work.messages_after_sync }
     }
 
     /// Records an applied entry. `conf` is the new configuration if the entry was a conf change.
@@ -124,7 +124,7 @@ impl Machine {
     }
 
     /// Updates the snapshot that the node serves to the current applied state.
-    pub(crate) fn keep_image(&mut self) {
+    pub(crate) fn refresh_snapshot(&mut self) {
         let (conf, data) = (self.conf.clone(), number_to_bytes(self.state));
         if let Some(node) = &mut self.node
             && 0 < self.applied

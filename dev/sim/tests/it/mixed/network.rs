@@ -5,9 +5,9 @@ use raft::MessageBody;
 use raft_rs::eraftpb::MessageType;
 
 use super::{
-    node::{Kind, Letter},
+    node::{AnyMessage, Kind},
     plan::TICK,
-    translate::unsaid,
+    translate::stale_term_response,
     world::{Event, World},
 };
 
@@ -16,48 +16,49 @@ use super::{
 pub(crate) struct Envelope {
     pub(crate) from: u64,
     pub(crate) to: u64,
-    letter: Letter,
+    payload: AnyMessage,
 }
 
 /// The message delay once faults have ended. It is constant, so that messages arrive in order.
-const CALM_DELAY: u64 = TICK / 20;
+const HEALTHY_DELAY: u64 = TICK / 20;
 
 impl World {
     /// Sends a node's messages, translating those that are addressed to the other implementation.
-    pub(crate) fn send(&mut self, id: u64, letters: Vec<Letter>) {
+    pub(crate) fn send(&mut self, id: u64, messages: Vec<AnyMessage>) {
         let term = self.view(id).map_or(0, |view| view.term);
         let mut for_theirs = Vec::new();
         let mut envelopes = Vec::new();
-        for letter in letters {
-            match letter {
-                Letter::Ours(message) if self.machines[&message.to].kind == Kind::Theirs => {
+        for payload in messages {
+            match payload {
+                AnyMessage::Ours(message) if self.machines[&message.to].kind == Kind::Theirs => {
                     for_theirs.push(message);
                 }
-                Letter::Theirs(message) if self.machines[&message.to].kind == Kind::Ours => {
-                    let ours = self.interpreter.for_ours(id, term, &message);
-                    envelopes.extend(ours.into_iter().map(Letter::Ours));
+                AnyMessage::Theirs(message) if self.machines[&message.to].kind == Kind::Ours => {
+                    let ours = self.translator.for_ours(id, term, &message);
+                    envelopes.extend(ours.into_iter().map(AnyMessage::Ours));
                 }
-                letter => envelopes.push(letter),
+                payload => envelopes.push(payload),
             }
         }
-        envelopes.extend(self.interpreter.for_theirs(for_theirs).into_iter().map(Letter::Theirs));
-        for letter in envelopes {
-            let to = match &letter {
-                Letter::Ours(message) => message.to,
-                Letter::Theirs(message) => message.to,
+        envelopes
+            .extend(self.translator.for_theirs(for_theirs).into_iter().map(AnyMessage::Theirs));
+        for payload in envelopes {
+            let to = match &payload {
+                AnyMessage::Ours(message) => message.to,
+                AnyMessage::Theirs(message) => message.to,
             };
-            self.post(Envelope { from: id, to, letter });
+            self.post(Envelope { from: id, to, payload });
         }
     }
 
     fn post(&mut self, envelope: Envelope) {
-        if self.is_calm {
-            return self.after(CALM_DELAY, Event::Arrives(envelope));
+        if self.faults_ended {
+            return self.after(HEALTHY_DELAY, Event::Arrives(envelope));
         }
         if self.chance(self.plan.loss) {
             return self.lose(&envelope);
         }
-        if self.chance(self.plan.doubles) {
+        if self.chance(self.plan.duplicates) {
             let delay = 1 + self.up_to(2 * self.plan.delay_max);
             self.after(delay, Event::Arrives(envelope.clone()));
         }
@@ -81,7 +82,7 @@ impl World {
 
     pub(crate) fn deliver(&mut self, envelope: Envelope) {
         let (from, to) = (envelope.from, envelope.to);
-        if self.cuts.contains(&(from, to)) || self.machines[&to].node.is_none() {
+        if self.blocked_links.contains(&(from, to)) || self.machines[&to].node.is_none() {
             return self.lose(&envelope);
         }
         let from_kind = self.machines[&from].kind;
@@ -92,37 +93,37 @@ impl World {
             self.machine(to).snapshot_from = Some(from_kind);
         }
         let term = self.view(to).map_or(0, |view| view.term);
-        let answers_leaders = self.plan.settings.pre_vote || self.plan.settings.check_quorum;
-        if let Letter::Theirs(message) = &envelope.letter
-            && let Some(answer) = unsaid(message, term, answers_leaders)
+        let responds_to_leaders = self.plan.settings.pre_vote || self.plan.settings.check_quorum;
+        if let AnyMessage::Theirs(message) = &envelope.payload
+            && let Some(response) = stale_term_response(message, term, responds_to_leaders)
         {
-            self.send(to, vec![Letter::Theirs(answer)]);
+            self.send(to, vec![AnyMessage::Theirs(response)]);
         }
-        let asked_in = envelope.asks_to_campaign();
+        let transfer_term = envelope.timeout_now_term();
         let machine = self.machine(to);
-        if let Some(term) = asked_in {
-            machine.asked_by = Some((from_kind, term));
+        if let Some(term) = transfer_term {
+            machine.transfer_from = Some((from_kind, term));
         }
         let node = machine.node.as_mut().expect("recipient should be running");
-        node.step(envelope.letter);
+        node.step(envelope.payload);
     }
 }
 
 impl Envelope {
     fn is_snapshot(&self) -> bool {
-        match &self.letter {
-            Letter::Ours(message) => matches!(message.body, MessageBody::Snapshot(_)),
-            Letter::Theirs(message) => message.msg_type == MessageType::MsgSnapshot,
+        match &self.payload {
+            AnyMessage::Ours(message) => matches!(message.body, MessageBody::Snapshot(_)),
+            AnyMessage::Theirs(message) => message.msg_type == MessageType::MsgSnapshot,
         }
     }
 
     /// Returns the term of the message if it is a `TimeoutNow`.
-    fn asks_to_campaign(&self) -> Option<u64> {
-        match &self.letter {
-            Letter::Ours(message) => {
+    fn timeout_now_term(&self) -> Option<u64> {
+        match &self.payload {
+            AnyMessage::Ours(message) => {
                 matches!(message.body, MessageBody::TimeoutNow).then_some(message.term)
             }
-            Letter::Theirs(message) => {
+            AnyMessage::Theirs(message) => {
                 (message.msg_type == MessageType::MsgTimeoutNow).then_some(message.term)
             }
         }

@@ -15,7 +15,7 @@ use slog::{Discard, Logger, o};
 use super::{
     disk::Disk,
     values::{
-        bytes_to_number, change_to_their_first, change_to_theirs, conf_to_ours, entry_to_ours,
+        bytes_to_number, change_to_theirs, change_to_theirs_v1, conf_to_ours, entry_to_ours,
         hard_state_to_ours, number_to_bytes, snapshot_to_ours,
     },
 };
@@ -47,7 +47,7 @@ pub(crate) const HEARTBEAT_TICKS: u32 = 2;
 
 /// A message in the format of either implementation.
 #[derive(Clone, Debug)]
-pub(crate) enum Letter {
+pub(crate) enum AnyMessage {
     Ours(Message),
     Theirs(pb::Message),
 }
@@ -61,8 +61,8 @@ pub(crate) struct Work {
     pub(crate) entries: Vec<Entry>,
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) must_sync: bool,
-    pub(crate) letters: Vec<Letter>,
-    pub(crate) letters_after_sync: Vec<Letter>,
+    pub(crate) messages: Vec<AnyMessage>,
+    pub(crate) messages_after_sync: Vec<AnyMessage>,
     pub(crate) committed: Vec<Entry>,
     /// The context and read index of each completed read.
     pub(crate) reads: Vec<(u64, u64)>,
@@ -187,13 +187,13 @@ impl AnyNode {
 
     /// Steps the node with a message. The node must accept every valid message, except for
     /// responses from peers that it no longer knows.
-    pub(crate) fn step(&mut self, letter: Letter) {
-        match (self, letter) {
-            (AnyNode::Ours(node), Letter::Ours(message)) => match node.step(message) {
+    pub(crate) fn step(&mut self, any_message: AnyMessage) {
+        match (self, any_message) {
+            (AnyNode::Ours(node), AnyMessage::Ours(message)) => match node.step(message) {
                 Ok(()) | Err(Error::UnknownPeer { .. }) => {}
                 Err(error) => panic!("our node {} rejected a message: {error}", node.id()),
             },
-            (AnyNode::Theirs(node), Letter::Theirs(message)) => {
+            (AnyNode::Theirs(node), AnyMessage::Theirs(message)) => {
                 match node.raw.step(message) {
                     Ok(()) | Err(raft_rs::Error::StepPeerNotFound) => {}
                     Err(error) => panic!("raft-rs node rejected a message: {error}"),
@@ -220,11 +220,11 @@ impl AnyNode {
     pub(crate) fn propose_change(
         &mut self,
         change: &ConfChange,
-        in_first_spelling: bool,
+        use_v1: bool,
     ) -> Option<(u64, u64)> {
         match self {
             AnyNode::Ours(node) => node.propose_conf_change(change.clone()).ok(),
-            AnyNode::Theirs(node) => node.propose_change(change, in_first_spelling),
+            AnyNode::Theirs(node) => node.propose_change(change, use_v1),
         }
     }
 
@@ -276,8 +276,8 @@ impl AnyNode {
                     return None;
                 }
                 let ready = node.ready();
-                let to_letters = |messages: Vec<Message>| {
-                    messages.into_iter().map(Letter::Ours).collect::<Vec<_>>()
+                let wrap = |messages: Vec<Message>| {
+                    messages.into_iter().map(AnyMessage::Ours).collect::<Vec<_>>()
                 };
                 let work = Work {
                     number: ready.number,
@@ -285,8 +285,8 @@ impl AnyNode {
                     entries: ready.entries,
                     snapshot: ready.snapshot,
                     must_sync: ready.must_sync,
-                    letters: to_letters(ready.messages),
-                    letters_after_sync: to_letters(ready.messages_after_persist),
+                    messages: wrap(ready.messages),
+                    messages_after_sync: wrap(ready.messages_after_persist),
                     committed: ready.committed,
                     reads: ready.reads.iter().map(|read| (read.context, read.index)).collect(),
                     has_replaced: false,
@@ -374,7 +374,8 @@ impl TheirNode {
             ..TheirConfig::default()
         };
         let logger = Logger::root(Discard, o!());
-        let raw = RawNode::new(&config, Disk::new(log), &logger).expect("raft-rs node should start");
+        let raw =
+            RawNode::new(&config, Disk::new(log), &logger).expect("raft-rs node should start");
         let mut node = TheirNode { raw, rng, election_timeout: 0 };
         node.replace_timeout();
         node
@@ -391,12 +392,8 @@ impl TheirNode {
         self.raw.raft.set_randomized_election_timeout(self.election_timeout);
     }
 
-    fn propose_change(
-        &mut self,
-        change: &ConfChange,
-        in_first_spelling: bool,
-    ) -> Option<(u64, u64)> {
-        match change_to_their_first(change).filter(|_| in_first_spelling) {
+    fn propose_change(&mut self, change: &ConfChange, use_v1: bool) -> Option<(u64, u64)> {
+        match change_to_theirs_v1(change).filter(|_| use_v1) {
             Some(first) => self.raw.propose_conf_change(Vec::new(), first).ok()?,
             None => self.raw.propose_conf_change(Vec::new(), change_to_theirs(change)).ok()?,
         }
@@ -412,8 +409,8 @@ impl TheirNode {
             return None;
         }
         let mut ready = self.raw.ready();
-        let to_letters = |messages: Vec<pb::Message>| {
-            messages.into_iter().map(Letter::Theirs).collect::<Vec<_>>()
+        let wrap = |messages: Vec<pb::Message>| {
+            messages.into_iter().map(AnyMessage::Theirs).collect::<Vec<_>>()
         };
         let has_snapshot = !ready.snapshot().is_empty();
         let work = Work {
@@ -422,8 +419,8 @@ impl TheirNode {
             entries: ready.entries().iter().map(entry_to_ours).collect(),
             snapshot: has_snapshot.then(|| snapshot_to_ours(ready.snapshot())),
             must_sync: ready.must_sync(),
-            letters: to_letters(ready.take_messages()),
-            letters_after_sync: to_letters(ready.take_persisted_messages()),
+            messages: wrap(ready.take_messages()),
+            messages_after_sync: wrap(ready.take_persisted_messages()),
             committed: ready.take_committed_entries().iter().map(entry_to_ours).collect(),
             reads: ready
                 .take_read_states()

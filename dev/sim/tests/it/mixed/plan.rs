@@ -21,9 +21,9 @@ pub(crate) enum Act {
     /// Crashes a machine and restarts it later.
     Crash,
     /// Partitions the network.
-    Cut,
+    Partition,
     /// Heals all partitions.
-    Mend,
+    Heal,
     /// Makes a machine's next snapshot requests fail as temporarily unavailable.
     LateSnapshot,
 }
@@ -58,7 +58,7 @@ pub(crate) struct Plan {
     pub(crate) settings: Settings,
     /// The message loss rate. `duplicates` is the duplication rate.
     pub(crate) loss: f64,
-    pub(crate) doubles: f64,
+    pub(crate) duplicates: f64,
     /// The maximum delays for a message, an fsync and an apply, where `TICK` is one tick.
     pub(crate) delay_max: u64,
     pub(crate) sync_max: u64,
@@ -98,11 +98,11 @@ impl Plan {
     /// Without pre-vote, a candidate that cannot win still raises the term, which resets the
     /// election timers of raft-rs nodes. If only one node can win, the election time is unbounded,
     /// although long delays are increasingly unlikely.
-    pub(crate) fn calm_ticks_max(&self) -> u64 {
+    pub(crate) fn recovery_ticks_max(&self) -> u64 {
         if self.settings.pre_vote { 200 } else { 2000 }
     }
 
-    pub(crate) fn draw(scenario: &Scenario, seed: u64, rng: &mut Rng) -> Plan {
+    pub(crate) fn sample(scenario: &Scenario, seed: u64, rng: &mut Rng) -> Plan {
         let settings = Settings {
             pre_vote: (seed / 4).is_multiple_of(2),
             check_quorum: (seed / 8).is_multiple_of(2),
@@ -115,7 +115,7 @@ impl Plan {
             spares: if scenario.has_changes() { SPARES } else { &[] },
             settings,
             loss: scenario.loss_max * rng.f64(),
-            doubles: scenario.loss_max * rng.f64(),
+            duplicates: scenario.loss_max * rng.f64(),
             delay_max: *pick(rng, &[20, 100, 400]),
             sync_max: *pick(rng, &[0, 50, 300]),
             apply_max: *pick(rng, &[0, 50, 300]),

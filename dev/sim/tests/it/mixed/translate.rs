@@ -21,23 +21,23 @@ use super::values::{
 /// heartbeat rounds and read ids are numbers. Each raft-rs context is therefore assigned a number
 /// when it is first seen.
 #[derive(Debug, Default)]
-pub(crate) struct Interpreter {
+pub(crate) struct Translator {
     contexts: Vec<Bytes>,
     numbers: BTreeMap<Bytes, u64>,
 }
 
-impl Interpreter {
+impl Translator {
     /// Translates a batch of messages from one of our nodes to raft-rs.
     pub(crate) fn for_theirs(&mut self, messages: Vec<Message>) -> Vec<Theirs> {
         let mut translated: Vec<Theirs> = Vec::new();
         for message in messages {
             if let MessageBody::Committed { index, term } = message.body {
                 // raft-rs carries the commit index in the vote rejection itself.
-                let refusal = translated
+                let rejection = translated
                     .iter_mut()
-                    .rfind(|earlier| earlier.to == message.to && is_refusal(earlier))
+                    .rfind(|earlier| earlier.to == message.to && is_vote_rejection(earlier))
                     .expect("a Committed message should follow a vote rejection");
-                (refusal.commit, refusal.commit_term) = (index, term);
+                (rejection.commit, rejection.commit_term) = (index, term);
                 continue;
             }
             translated.extend(self.one_for_theirs(message));
@@ -94,7 +94,9 @@ impl Interpreter {
             MessageBody::PreVoteResponse { granted } => {
                 Theirs { reject: !granted, ..plain(Type::MsgRequestPreVoteResponse) }
             }
-            MessageBody::Committed { .. } => unreachable!("Committed is merged into the vote rejection"),
+            MessageBody::Committed { .. } => {
+                unreachable!("Committed is merged into the vote rejection")
+            }
             MessageBody::Heartbeat { commit, round } => {
                 Theirs { commit, context: number_to_bytes(round), ..plain(Type::MsgHeartbeat) }
             }
@@ -147,7 +149,10 @@ impl Interpreter {
                 commit: message.commit,
             },
             Type::MsgAppendResponse => {
-                assert_eq!(message.request_snapshot, 0, "these tests never request a snapshot explicitly");
+                assert_eq!(
+                    message.request_snapshot, 0,
+                    "these tests never request a snapshot explicitly"
+                );
                 let hint = RejectHint { index: message.reject_hint, term: message.log_term };
                 let reject = message.reject.then_some(hint);
                 MessageBody::AppendResponse { index: message.index, commit: message.commit, reject }
@@ -182,7 +187,8 @@ impl Interpreter {
             Type::MsgTransferLeader => MessageBody::TransferLeader { target: message.from },
             Type::MsgReadIndex => return self.read_for_ours(sender_term, message),
             Type::MsgReadIndexResp => {
-                let (_, id) = our_read(&message.entries[0].data).expect("response should be for one of our reads");
+                let (_, id) = our_read(&message.entries[0].data)
+                    .expect("response should be for one of our reads");
                 MessageBody::ReadIndexResponse { id, index: Some(message.index) }
             }
             Type::MsgPropose => unreachable!("proposals are only made on the leader"),
@@ -194,7 +200,7 @@ impl Interpreter {
         })];
         // raft-rs includes the commit index in a vote rejection. Our core sends it as a separate
         // message.
-        if is_refusal(message) && message.commit != 0 && message.commit_term != 0 {
+        if is_vote_rejection(message) && message.commit != 0 && message.commit_term != 0 {
             let (index, term) = (message.commit, message.commit_term);
             translated.push(plain(MessageBody::Committed { index, term }));
         }
@@ -247,10 +253,14 @@ impl Interpreter {
 /// - raft-rs only responds to a stale leader with pre-vote or check-quorum (`responds_to_leaders`).
 ///   A learner with a newer term would then ignore the leader forever, because it never campaigns
 ///   and so never spreads its term.
-pub(crate) fn unsaid(message: &Theirs, term: u64, answers_leaders: bool) -> Option<Theirs> {
+pub(crate) fn stale_term_response(
+    message: &Theirs,
+    term: u64,
+    responds_to_leaders: bool,
+) -> Option<Theirs> {
     let (msg_type, reject) = match message.msg_type {
         Type::MsgRequestVote => (Type::MsgRequestVoteResponse, true),
-        Type::MsgAppend | Type::MsgHeartbeat if !answers_leaders => {
+        Type::MsgAppend | Type::MsgHeartbeat if !responds_to_leaders => {
             (Type::MsgAppendResponse, false)
         }
         _ => return None,
@@ -260,10 +270,10 @@ pub(crate) fn unsaid(message: &Theirs, term: u64, answers_leaders: bool) -> Opti
 }
 
 /// Returns true if a raft-rs message rejects a vote or pre-vote.
-fn is_refusal(message: &Theirs) -> bool {
-    let is_answer =
+fn is_vote_rejection(message: &Theirs) -> bool {
+    let is_response =
         matches!(message.msg_type, Type::MsgRequestVoteResponse | Type::MsgRequestPreVoteResponse);
-    is_answer && message.reject
+    is_response && message.reject
 }
 
 /// Decodes the requester and the read id, if `context` belongs to a read from one of our nodes.

@@ -17,7 +17,8 @@ pub(crate) fn entry_to_theirs(entry: &Entry) -> pb::Entry {
         EntryKind::Normal => (pb::EntryType::EntryNormal, entry.data.clone()),
         EntryKind::ConfChange => {
             let change = ConfChange::decode(&entry.data).expect("conf change entry should decode");
-            let bytes = change_to_theirs(&change).write_to_bytes().expect("conf change should encode");
+            let bytes =
+                change_to_theirs(&change).write_to_bytes().expect("conf change should encode");
             (pb::EntryType::EntryConfChangeV2, bytes.into())
         }
     };
@@ -70,7 +71,7 @@ pub(crate) fn change_to_theirs(change: &ConfChange) -> pb::ConfChangeV2 {
 }
 
 /// Converts a change to the legacy (V1) encoding, if it is a single simple change.
-pub(crate) fn change_to_their_first(change: &ConfChange) -> Option<pb::ConfChange> {
+pub(crate) fn change_to_theirs_v1(change: &ConfChange) -> Option<pb::ConfChange> {
     match (change.transition, change.changes.as_slice()) {
         (Transition::Auto, [single]) => Some(pb::ConfChange {
             change_type: kind_to_theirs(single.kind),
@@ -185,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_and_back_again_is_the_same_value() {
+    fn conversions_round_trip() {
         let single = |kind, id| ConfChangeSingle { kind, id };
         let changes = [
             ConfChange::leave(),
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_a_joint_state_by_itself_is_an_empty_entry_of_theirs() {
+    fn auto_leave_maps_to_empty_raft_rs_entry() {
         let entry = pb::Entry {
             entry_type: pb::EntryType::EntryConfChangeV2,
             term: 2,
@@ -238,9 +239,9 @@ mod tests {
     }
 
     #[test]
-    fn the_older_spelling_of_a_single_step_is_the_same_change() {
+    fn v1_conf_change_converts_to_same_change() {
         let change = ConfChange::single(ConfChangeKind::AddLearner, 5);
-        let first = change_to_their_first(&change).unwrap();
+        let first = change_to_theirs_v1(&change).unwrap();
         let entry = pb::Entry {
             entry_type: pb::EntryType::EntryConfChange,
             term: 2,
@@ -249,6 +250,6 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(entry_to_ours(&entry).data, change.encode());
-        assert_eq!(change_to_their_first(&ConfChange::leave()), None);
+        assert_eq!(change_to_theirs_v1(&ConfChange::leave()), None);
     }
 }

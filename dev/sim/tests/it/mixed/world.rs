@@ -14,13 +14,13 @@ use sim::{
 };
 
 use super::{
-    judge::{Judge, Seen, state_after},
+    checker::{Checker, Coverage, state_after},
     machine::Machine,
     network::Envelope,
     node::{Kind, View, Work},
-    people::Rest,
     plan::{Plan, Scenario, TICK},
-    translate::Interpreter,
+    translate::Translator,
+    workload::Liveness,
 };
 
 /// A scheduled event.
@@ -54,10 +54,10 @@ pub(crate) enum Trace {
 /// The result of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Outcome {
-    pub(crate) seen: Seen,
+    pub(crate) coverage: Coverage,
     pub(crate) trace: u64,
     /// The number of ticks between the end of the faults and convergence.
-    pub(crate) calm_ticks: u64,
+    pub(crate) recovery_ticks: u64,
 }
 
 /// A mixed Raft group with its network and workload.
@@ -69,17 +69,17 @@ pub(crate) struct World {
     queue: BTreeMap<(u64, u64), Event>,
     events: u64,
     pub(crate) machines: BTreeMap<u64, Machine>,
-    pub(crate) interpreter: Interpreter,
-    pub(crate) judge: Judge,
+    pub(crate) translator: Translator,
+    pub(crate) checker: Checker,
     /// The blocked links, as (from, to).
-    pub(crate) cuts: BTreeSet<(u64, u64)>,
+    pub(crate) blocked_links: BTreeSet<(u64, u64)>,
     /// Whether fault injection has ended.
-    pub(crate) is_calm: bool,
+    pub(crate) faults_ended: bool,
     /// Pending reads by context, each with its node and its minimum valid read index.
     pub(crate) reads: BTreeMap<u64, (u64, u64)>,
     /// The last number that was used as a proposal or a read context.
     pub(crate) numbers: u64,
-    pub(crate) rest: Rest,
+    pub(crate) liveness: Liveness,
     trace: Trace,
     trace_hash: u64,
 }
@@ -87,7 +87,7 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(scenario: Scenario, seed: u64, trace: Trace) -> World {
         let mut rng = Seed(seed).stream(scenario.name);
-        let plan = Plan::draw(&scenario, seed, &mut rng);
+        let plan = Plan::sample(&scenario, seed, &mut rng);
         let conf = ConfState::of_voters(1..=plan.members.len() as u64);
         let mut machines = BTreeMap::new();
         let members = plan.members.iter().map(|&kind| (kind, conf.clone()));
@@ -103,13 +103,13 @@ impl World {
             queue: BTreeMap::new(),
             events: 0,
             machines,
-            interpreter: Interpreter::default(),
-            judge: Judge::new(conf),
-            cuts: BTreeSet::new(),
-            is_calm: false,
+            translator: Translator::default(),
+            checker: Checker::new(conf),
+            blocked_links: BTreeSet::new(),
+            faults_ended: false,
             reads: BTreeMap::new(),
             numbers: 0,
-            rest: Rest::default(),
+            liveness: Liveness::default(),
             trace,
             trace_hash: 0,
         };
@@ -124,21 +124,25 @@ impl World {
 
     /// Injects faults for `fault_ticks`, then heals the group and runs until it converges.
     pub(crate) fn run(mut self, fault_ticks: u64) -> Outcome {
-        let calm_ticks_max = self.plan.calm_ticks_max();
+        let recovery_ticks_max = self.plan.recovery_ticks_max();
         while self.now < fault_ticks * TICK {
             self.next();
         }
-        self.calm();
-        let calm_since = self.now;
-        while !self.is_at_rest() {
-            let ticks = (self.now - calm_since) / TICK;
-            assert!(ticks < calm_ticks_max, "group did not converge after {ticks} ticks:\n{}", self.describe());
+        self.heal();
+        let healed_at = self.now;
+        while !self.has_converged() {
+            let ticks = (self.now - healed_at) / TICK;
+            assert!(
+                ticks < recovery_ticks_max,
+                "group did not converge after {ticks} ticks:\n{}",
+                self.describe()
+            );
             self.next();
         }
         let leader = self.last_leader().expect("converged group should have a leader");
-        self.judge.ended(self.machines[&leader].applied);
-        let calm_ticks = (self.now - calm_since) / TICK;
-        Outcome { seen: self.judge.seen, trace: self.trace_hash, calm_ticks }
+        self.checker.ended(self.machines[&leader].applied);
+        let recovery_ticks = (self.now - healed_at) / TICK;
+        Outcome { coverage: self.checker.coverage, trace: self.trace_hash, recovery_ticks }
     }
 
     pub(crate) fn ids(&self) -> Vec<u64> {
@@ -195,12 +199,13 @@ impl World {
     }
 
     fn next(&mut self) {
-        let ((now, _), event) = self.queue.pop_first().expect("tick events should keep the queue non-empty");
+        let ((now, _), event) =
+            self.queue.pop_first().expect("tick events should keep the queue non-empty");
         self.now = now;
         self.note(&event);
         let touched = self.perform(event);
         for id in touched {
-            self.carry_out(id);
+            self.drive(id);
         }
     }
 
@@ -244,7 +249,7 @@ impl World {
             }
             Event::Starts(id) => {
                 // Once faults have ended, `heal` has already started all machines.
-                if !self.is_calm {
+                if !self.faults_ended {
                     self.start(id);
                 }
                 vec![id]
@@ -257,34 +262,34 @@ impl World {
     }
 
     /// Processes a node's Readies until there are none, then checks its status.
-    fn carry_out(&mut self, id: u64) {
+    fn drive(&mut self, id: u64) {
         while let Some(work) = self.machine(id).node.as_mut().and_then(|node| node.work()) {
-            self.carry_out_work(id, work);
+            self.process_work(id, work);
         }
         if let Some(view) = self.view(id) {
             let machine = &self.machines[&id];
-            let (kind, asked_by) = (machine.kind, machine.asked_by);
-            if self.judge.look(id, kind, view)
-                && let Some((from, term)) = asked_by
+            let (kind, transfer_from) = (machine.kind, machine.transfer_from);
+            if self.checker.observe(id, kind, view)
+                && let Some((from, term)) = transfer_from
                 && view.term == term + 1
             {
-                self.judge.seen.note(format!("{from:?} hands over to {kind:?}"));
+                self.checker.coverage.note(format!("{from:?} hands over to {kind:?}"));
             }
             self.note(&view);
         }
     }
 
-    fn carry_out_work(&mut self, id: u64, mut work: Work) {
-        self.send(id, std::mem::take(&mut work.letters));
+    fn process_work(&mut self, id: u64, mut work: Work) {
+        self.send(id, std::mem::take(&mut work.messages));
         for (context, index) in std::mem::take(&mut work.reads) {
-            self.answer_read(id, context, index);
+            self.complete_read(id, context, index);
         }
         if work.has_replaced
             && let Some(view) = self.view(id)
             && view.leader != 0
         {
             let (kind, from) = (self.machines[&id].kind, self.machines[&view.leader].kind);
-            self.judge.seen.note(format!("{from:?} replaces entries of {kind:?}"));
+            self.checker.coverage.note(format!("{from:?} replaces entries of {kind:?}"));
         }
         let has_snapshot = work.snapshot.is_some();
         let committed = std::mem::take(&mut work.committed);
@@ -298,7 +303,7 @@ impl World {
         let has_committed = !committed.is_empty();
         machine.to_apply.extend(committed);
         let due = machine.writes.back().map_or(0, |write| write.due).max(now + delay);
-        machine.order_write(due, work);
+        machine.queue_write(due, work);
         if due <= now || (has_snapshot && kind == Kind::Theirs) {
             // raft-rs requires a snapshot to be applied before anything else happens.
             self.sync_all(id);
@@ -314,7 +319,7 @@ impl World {
     }
 
     fn delay(&mut self, max: u64) -> u64 {
-        let max = if self.is_calm { max.min(10) } else { max };
+        let max = if self.faults_ended { max.min(10) } else { max };
         self.up_to(max)
     }
 
@@ -336,74 +341,80 @@ impl World {
     fn sync_one(&mut self, id: u64) {
         let machine = self.machine(id);
         let synced = machine.synced();
-        machine.keep_image();
+        machine.refresh_snapshot();
         let (kind, state, from) = (machine.kind, machine.state, machine.snapshot_from);
         if let Some(hard_state) = synced.hard_state
-            && let Some(candidate) = self.judge.persisted(id, hard_state)
+            && let Some(candidate) = self.checker.persisted(id, hard_state)
         {
             let candidate = self.machines[&candidate].kind;
-            self.judge.seen.note(format!("{kind:?} votes for {candidate:?}"));
+            self.checker.coverage.note(format!("{kind:?} votes for {candidate:?}"));
         }
         if let Some(meta) = &synced.restored {
-            self.judge.restored(id, meta, state);
+            self.checker.restored(id, meta, state);
             let from = from.expect("snapshot should have a sender");
-            self.judge.seen.note(format!("{from:?} gives a snapshot to {kind:?}"));
+            self.checker.coverage.note(format!("{from:?} gives a snapshot to {kind:?}"));
         }
-        self.send(id, synced.letters);
+        self.send(id, synced.messages);
     }
 
     /// Applies all committed entries that are queued on a machine.
     fn apply(&mut self, id: u64) {
         let keep = self.plan.keep;
-        let judge = &mut self.judge;
+        let checker = &mut self.checker;
         let machine = self.machines.get_mut(&id).expect("machine id should exist");
         while let Some(entry) = machine.to_apply.pop_front() {
             let Some(node) = &mut machine.node else { return };
             let state = state_after(machine.state, &entry);
-            judge.applied(id, machine.kind, &entry, state);
+            checker.applied(id, machine.kind, &entry, state);
             let mut conf = None;
             if entry.kind == EntryKind::ConfChange {
-                let change = ConfChange::decode(&entry.data).expect("conf change entry should decode");
+                let change =
+                    ConfChange::decode(&entry.data).expect("conf change entry should decode");
                 let was_leader = node.view().is_leader;
                 let members = node.apply_change(&change);
                 if was_leader && !members.is_voter(id) {
-                    judge.seen.note(format!("{:?} loses its vote while it leads", machine.kind));
+                    checker
+                        .coverage
+                        .note(format!("{:?} loses its vote while it leads", machine.kind));
                 }
-                judge.changed(id, entry.index, &members);
+                checker.changed(id, entry.index, &members);
                 if !machine.conf.is_joint() && members.is_joint() {
-                    judge.seen.note(format!("{:?} is in a joint state", machine.kind));
+                    checker.coverage.note(format!("{:?} is in a joint state", machine.kind));
                 }
                 conf = Some(members);
             }
             node.applied(entry.index);
             machine.note_applied(&entry, state, conf);
         }
-        machine.keep_image();
+        machine.refresh_snapshot();
         machine.compact(keep);
     }
 
-    fn answer_read(&mut self, id: u64, context: u64, index: u64) {
-        let Some((reader, least)) = self.reads.remove(&context) else { return };
+    fn complete_read(&mut self, id: u64, context: u64, index: u64) {
+        let Some((reader, min_index)) = self.reads.remove(&context) else { return };
         assert_eq!(reader, id, "read should complete on the node that requested it");
-        assert!(least <= index, "stale read on node {id}: read index is {index}, but {least} was already committed");
-        if self.is_calm {
-            self.rest.readers.insert(id);
+        assert!(
+            min_index <= index,
+            "stale read on node {id}: read index is {index}, but {min_index} was already committed"
+        );
+        if self.faults_ended {
+            self.liveness.readers.insert(id);
         }
         let leader = self.view(id).map_or(0, |view| view.leader);
         if leader != 0 {
             let (kind, from) = (self.machines[&id].kind, self.machines[&leader].kind);
             let own = if leader == id { "itself" } else { "a follower" };
-            self.judge.seen.note(format!("{from:?} answers a read of {kind:?}, {own}"));
+            self.checker.coverage.note(format!("{from:?} answers a read of {kind:?}, {own}"));
         }
     }
 
     /// Ends fault injection, heals the network and starts all machines.
-    fn calm(&mut self) {
-        self.is_calm = true;
-        self.cuts.clear();
+    fn heal(&mut self) {
+        self.faults_ended = true;
+        self.blocked_links.clear();
         for id in self.ids() {
             self.start(id);
-            self.carry_out(id);
+            self.drive(id);
         }
     }
 
@@ -413,15 +424,15 @@ impl World {
         self.reads.retain(|_, (reader, _)| *reader != id);
     }
 
-    fn note(&mut self, what: &dyn std::fmt::Debug) {
+    fn note(&mut self, value: &dyn std::fmt::Debug) {
         match self.trace {
             Trace::Off => {}
             Trace::Hash => {
                 let mut text = String::new();
-                let _ = write!(text, "{} {what:?}", self.now);
+                let _ = write!(text, "{} {value:?}", self.now);
                 self.trace_hash = mix(self.trace_hash ^ fingerprint(text.as_bytes()));
             }
-            Trace::Print => println!("{:>6} {what:?}", self.now),
+            Trace::Print => println!("{:>6} {value:?}", self.now),
         }
     }
 

@@ -12,7 +12,7 @@ mod rows;
 
 use std::io::{self, Write};
 
-use client::LastingPair;
+use client::ExpiringPair;
 use csv::{Terminator, WriterBuilder};
 
 use super::import::EXPIRE_AT_MS;
@@ -37,9 +37,9 @@ impl<W: Write> Writer<W> {
         Ok(Writer(writer))
     }
 
-    pub(super) fn write(&mut self, pair: &LastingPair) -> io::Result<()> {
-        let ends = pair.expire_at_ms.map(|at| at.to_string()).unwrap_or_default();
-        Ok(self.0.write_record([&cell(&pair.key), &cell(&pair.value), &ends])?)
+    pub(super) fn write(&mut self, pair: &ExpiringPair) -> io::Result<()> {
+        let expiry = pair.expire_at_ms.map(|at| at.to_string()).unwrap_or_default();
+        Ok(self.0.write_record([&cell(&pair.key), &cell(&pair.value), &expiry])?)
     }
 
     pub(super) fn flush(&mut self) -> io::Result<()> {
@@ -49,11 +49,11 @@ impl<W: Write> Writer<W> {
 
 /// Escapes `bytes` as a cell that no spreadsheet evaluates as a formula.
 fn cell(bytes: &[u8]) -> String {
-    escape(bytes).split(';').map(no_formula).collect::<Vec<_>>().join(";")
+    escape(bytes).split(';').map(escape_formula).collect::<Vec<_>>().join(";")
 }
 
-fn no_formula(text: &str) -> String {
-    let (blanks, rest) = text.split_at(text.len() - text.trim_start().len());
+fn escape_formula(text: &str) -> String {
+    let (whitespace, rest) = text.split_at(text.len() - text.trim_start().len());
     let Some(first) = rest.chars().next().filter(|first| FORMULA.contains(first)) else {
         return text.to_owned();
     };
@@ -64,7 +64,7 @@ fn no_formula(text: &str) -> String {
     }
     let mut buffer = [0; 4];
     let escaped = first.encode_utf8(&mut buffer).bytes().map(|byte| format!("\\x{byte:02x}"));
-    blanks.to_owned() + &escaped.collect::<String>() + &rest[first.len_utf8()..]
+    whitespace.to_owned() + &escaped.collect::<String>() + &rest[first.len_utf8()..]
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::{
     io::{self, Read},
 };
 
-use client::LastingPair;
+use client::ExpiringPair;
 use csv::{ErrorKind, Reader, ReaderBuilder, StringRecord};
 use types::{Bytes, typed};
 
@@ -45,7 +45,7 @@ impl<R: Read> Rows<R> {
     }
 
     /// Parses the current row into a pair. Returns `None` if the row should be skipped.
-    fn pair(&self, line: u64, warnings: &mut Warnings) -> Result<Option<LastingPair>, String> {
+    fn pair(&self, line: u64, warnings: &mut Warnings) -> Result<Option<ExpiringPair>, String> {
         let Rows { header, options, row, .. } = self;
         if self.is_blank(line) {
             return Ok(None);
@@ -75,7 +75,8 @@ impl<R: Read> Rows<R> {
                 Some(name) => excerpt(name),
                 None => {
                     return Err(format!(
-                        "the row has {} cells, but the header has {}; put quotes around a cell that contains {:?}",
+                        "the row has {} cells, but the header has {}; put quotes around a cell \
+                         that contains {:?}",
                         row.len(),
                         header.names.len(),
                         char::from(header.delimiter)
@@ -102,12 +103,16 @@ impl<R: Read> Rows<R> {
             }
             let decoded = typed::bytes::unescape(cell)
                 .map_err(|reason| format!("{reason}, or use --literal to keep all backslashes"))?;
-            warnings.add(line, "decoded backslash escapes such as \\n; unless tinykv exported this file, you may want --literal");
+            warnings.add(
+                line,
+                "decoded backslash escapes such as \\n; unless tinykv exported this file, you may \
+                 want --literal",
+            );
             Ok(decoded.into())
         };
         let (key, value) = (bytes(header.key)?, bytes(header.value)?);
         let expire_at_ms = parse_expiry(expiry.and_then(|column| row.get(column)).unwrap_or(""))?;
-        Ok(Some(LastingPair { key, value, expire_at_ms }))
+        Ok(Some(ExpiringPair { key, value, expire_at_ms }))
     }
 
     fn is_blank(&self, line: u64) -> bool {
@@ -124,7 +129,7 @@ impl<R: Read> Rows<R> {
 }
 
 impl<R: Read> Records for Rows<R> {
-    fn next(&mut self, warnings: &mut Warnings) -> Result<Option<(u64, LastingPair)>, BadRecord> {
+    fn next(&mut self, warnings: &mut Warnings) -> Result<Option<(u64, ExpiringPair)>, BadRecord> {
         loop {
             let read = self.reader.read_record(&mut self.row);
             let scanner = self.reader.get_mut();

@@ -4,7 +4,7 @@ use super::*;
 use crate::cli::exchange::import::tests::{assert_rejected, pair, read};
 
 #[test]
-fn what_a_spreadsheet_would_run_stays_text_and_is_read_as_it_was() {
+fn formulas_are_escaped_and_round_trip() {
     let pairs = [
         pair(b"=1+1", b"@SUM(A1)"),
         pair(b"a,\"b\"", b"two\nlines"),
@@ -17,7 +17,7 @@ fn what_a_spreadsheet_would_run_stays_text_and_is_read_as_it_was() {
     let mut text = Vec::new();
     let mut writer = Writer::new(&mut text).unwrap();
     pairs.iter().for_each(|pair| writer.write(pair).unwrap());
-    writer.write(&LastingPair { expire_at_ms: Some(7), ..pair(b"z", b"1") }).unwrap();
+    writer.write(&ExpiringPair { expire_at_ms: Some(7), ..pair(b"z", b"1") }).unwrap();
     writer.flush().unwrap();
     drop(writer);
     let shown = String::from_utf8(text.clone()).unwrap().replace('\r', "");
@@ -38,7 +38,7 @@ fn what_a_spreadsheet_would_run_stays_text_and_is_read_as_it_was() {
 }
 
 #[test]
-fn every_dialect_gives_the_same_pairs() {
+fn accepts_common_csv_dialects() {
     for (text, warning) in [
         ("key,value\nu1,ada\nu2,grace\n", ""),
         ("Key,VALUE \r\nu1,ada\r\nu2,grace", ""),
@@ -69,7 +69,7 @@ fn every_dialect_gives_the_same_pairs() {
 }
 
 #[test]
-fn an_ambiguous_row_is_rejected_with_its_line() {
+fn ambiguous_row_is_rejected_with_line_number() {
     assert_rejected(&[
         (b"\xef\xbb\xbfkey,value\na,1\nb\nc,1\n", 3, "no value cell"),
         (b"key,value\r\n\r\na,\"1\r\n2\"\r\n\r\nb\r\n", 6, "no value cell"),
@@ -88,7 +88,7 @@ fn an_ambiguous_row_is_rejected_with_its_line() {
 }
 
 #[test]
-fn escapes_are_decoded_with_a_warning_unless_cells_are_literal() {
+fn escapes_are_decoded_with_warning_unless_literal() {
     let text = b"key,value\na,1\npath,C:\\new\\table\n";
     let (pairs, warnings, _) = read(text, Options::default());
     assert_eq!(pairs[1], pair("path", "C:\new\table"));
@@ -104,13 +104,13 @@ fn expiry_times_are_found_in_any_column() {
         "key,value,expires\na,1,1769850900000\n",
         "key,value\na,1,1769850900000\n",
     ] {
-        let expected = LastingPair { expire_at_ms: Some(1_769_850_900_000), ..pair("a", "1") };
+        let expected = ExpiringPair { expire_at_ms: Some(1_769_850_900_000), ..pair("a", "1") };
         assert_eq!(read(text.as_bytes(), Options::default()).0, [expected], "{text:?}");
     }
 }
 
 #[test]
-fn exported_pairs_that_look_like_empty_rows_or_headers_are_kept() {
+fn rows_resembling_blanks_or_headers_round_trip() {
     let pairs = [pair("", ""), pair(" ", " "), pair("key", "value")];
     let mut text = Vec::new();
     let mut writer = Writer::new(&mut text).unwrap();

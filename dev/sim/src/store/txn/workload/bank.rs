@@ -5,13 +5,13 @@ use std::{cell::RefCell, rc::Rc};
 use client::Result;
 use types::{Bytes, TimeStamp};
 
-use super::{Keys, begin, end, number, some, value};
+use super::{Keys, begin, end, number, random_keys, value};
 use crate::{
     checker::{Verdict, Violation},
     store::txn::{
         client::Client,
         history::History,
-        session::{Book, Session},
+        session::{Recorder, Session},
     },
 };
 
@@ -23,8 +23,12 @@ fn balance(value: Option<&Bytes>) -> u64 {
 }
 
 /// Reads all accounts, either in one batch or one at a time.
-pub(super) async fn look(client: &Rc<Client>, keys: &Keys, book: &Rc<RefCell<Book>>) -> Result<()> {
-    let mut txn = begin(client, book).await;
+pub(super) async fn read_all(
+    client: &Rc<Client>,
+    keys: &Keys,
+    recorder: &Rc<RefCell<Recorder>>,
+) -> Result<()> {
+    let mut txn = begin(client, recorder).await;
     if client.rng().chance(0.5) {
         txn.get_all(&keys.accounts).await?;
         return Ok(());
@@ -40,10 +44,10 @@ pub(super) async fn look(client: &Rc<Client>, keys: &Keys, book: &Rc<RefCell<Boo
 pub(super) async fn transfer(
     client: &Rc<Client>,
     keys: &Keys,
-    book: &Rc<RefCell<Book>>,
+    recorder: &Rc<RefCell<Recorder>>,
 ) -> Result<()> {
-    let accounts = some(client, &keys.accounts, 3);
-    let mut txn = begin(client, book).await;
+    let accounts = random_keys(client, &keys.accounts, 3);
+    let mut txn = begin(client, recorder).await;
     let moved = move_money(client, &mut txn, &accounts).await;
     end(txn, moved).await
 }
@@ -68,12 +72,12 @@ async fn move_money(client: &Rc<Client>, txn: &mut Session, accounts: &[Bytes]) 
 }
 
 /// Checks that the final balances add up to the initial total.
-pub(in crate::store::txn) fn judge(history: &History, keys: &Keys) -> Verdict {
+pub(in crate::store::txn) fn check(history: &History, keys: &Keys) -> Verdict {
     let last = |key: &Bytes| balance(history.at(key, TimeStamp::MAX));
     let total: u64 = keys.accounts.iter().map(last).sum();
-    let wanted = BALANCE * keys.accounts.len() as u64;
-    if total != wanted {
-        let details = format!("total balance is {total}, expected {wanted}");
+    let expected = BALANCE * keys.accounts.len() as u64;
+    if total != expected {
+        let details = format!("total balance is {total}, expected {expected}");
         return Err(Violation::new("total balance is constant", details));
     }
     Ok(())

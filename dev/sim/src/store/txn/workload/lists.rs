@@ -11,7 +11,7 @@ use crate::{
     rng::{index, shuffle},
     store::txn::{
         client::Client,
-        session::{Book, Session},
+        session::{Recorder, Session},
     },
 };
 
@@ -19,22 +19,22 @@ use crate::{
 pub(super) async fn change(
     client: &Rc<Client>,
     keys: &Keys,
-    book: &Rc<RefCell<Book>>,
+    recorder: &Rc<RefCell<Recorder>>,
 ) -> Result<()> {
     let observed = {
-        let book = &mut *book.borrow_mut();
-        let begin = book.moment();
-        book.lists.begin(begin)
+        let recorder = &mut *recorder.borrow_mut();
+        let begin = recorder.next_time();
+        recorder.lists.begin(begin)
     };
-    let mut txn = begin(client, book).await;
-    let changed = change_some(client, keys, book, &mut txn, observed).await;
+    let mut txn = begin(client, recorder).await;
+    let changed = change_some(client, keys, recorder, &mut txn, observed).await;
     let result = end(txn, changed).await;
-    let book = &mut *book.borrow_mut();
-    let end = book.moment();
+    let recorder = &mut *recorder.borrow_mut();
+    let end = recorder.next_time();
     match &result {
-        Ok(()) => book.lists.committed(observed, end),
+        Ok(()) => recorder.lists.committed(observed, end),
         Err(Error::Undetermined { .. }) => {}
-        Err(_) => book.lists.aborted(observed),
+        Err(_) => recorder.lists.aborted(observed),
     }
     result
 }
@@ -42,7 +42,7 @@ pub(super) async fn change(
 async fn change_some(
     client: &Rc<Client>,
     keys: &Keys,
-    book: &Rc<RefCell<Book>>,
+    recorder: &Rc<RefCell<Recorder>>,
     txn: &mut Session,
     observed: Transaction,
 ) -> Result<()> {
@@ -62,11 +62,11 @@ async fn change_some(
             Locking::Pessimistic => txn.get_for_update(key).await?.unwrap_or_default(),
         };
         let element = {
-            let book = &mut *book.borrow_mut();
-            book.lists.read(observed, number as u64, elements(&value));
+            let recorder = &mut *recorder.borrow_mut();
+            recorder.lists.read(observed, number as u64, elements(&value));
             (at < appends).then(|| {
-                let element = book.moment();
-                book.lists.append(observed, number as u64, element);
+                let element = recorder.next_time();
+                recorder.lists.append(observed, number as u64, element);
                 element
             })
         };
@@ -79,6 +79,7 @@ async fn change_some(
 
 /// Decodes a stored list.
 pub(in crate::store::txn) fn elements(value: &Bytes) -> Vec<u64> {
-    let elements = value.chunks_exact(8).map(|bytes| bytes.try_into().expect("chunk should have 8 bytes"));
+    let elements =
+        value.chunks_exact(8).map(|bytes| bytes.try_into().expect("chunk should have 8 bytes"));
     elements.map(u64::from_be_bytes).collect()
 }

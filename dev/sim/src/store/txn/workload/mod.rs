@@ -11,10 +11,10 @@
 //! Every transaction is also checked against the committed history (`isolation.rs`).
 
 pub(super) mod bank;
-pub(super) mod duty;
 pub(super) mod lists;
 mod registers;
-mod watch;
+mod replica_reads;
+pub(super) mod write_skew;
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -27,7 +27,7 @@ use types::{Bytes, TimeStamp};
 
 use super::{
     client::Client,
-    session::{Book, Session},
+    session::{Recorder, Session},
 };
 use crate::{
     rng::{index, pick, shuffle},
@@ -40,13 +40,13 @@ pub(super) struct Keys {
     pub(super) accounts: Vec<Bytes>,
     pub(super) lists: Vec<Bytes>,
     pub(super) registers: Vec<Bytes>,
-    pub(super) pairs: Vec<duty::Pair>,
+    pub(super) pairs: Vec<write_skew::Pair>,
 }
 
 impl Keys {
     /// Picks keys that are interleaved with the non-transactional keys, so that region splits
     /// affect both.
-    pub(super) fn draw(rng: &mut Rng, options: &Options) -> Keys {
+    pub(super) fn sample(rng: &mut Rng, options: &Options) -> Keys {
         let mut draw = |count: usize, kind: char| -> Vec<Bytes> {
             let mut names: Vec<usize> = (0..options.keys).collect();
             shuffle(rng, &mut names);
@@ -56,10 +56,10 @@ impl Keys {
         let (accounts, lists, registers) =
             (draw(options.accounts, 'a'), draw(4, 'l'), draw(2, 'r'));
         let people = draw(6, 'p');
-        let pairs = people.chunks_exact(2).zip(duty::Care::ALL);
-        let pairs = pairs.map(|(people, care)| duty::Pair {
+        let pairs = people.chunks_exact(2).zip(write_skew::ReadLocking::ALL);
+        let pairs = pairs.map(|(people, care)| write_skew::Pair {
             people: [people[0].clone(), people[1].clone()],
-            care,
+            read_locking: care,
         });
         Keys { accounts, lists, registers, pairs: pairs.collect() }
     }
@@ -73,31 +73,35 @@ impl Keys {
 }
 
 /// Runs a client's workload loop forever.
-pub(super) async fn run(client: Rc<Client>, keys: Rc<Keys>, book: Rc<RefCell<Book>>) {
+pub(super) async fn run(client: Rc<Client>, keys: Rc<Keys>, recorder: Rc<RefCell<Recorder>>) {
     loop {
         client.think().await;
         let kind = client.rng().range(0..11);
         // Errors can be ignored, because the checker uses the recorded outcomes.
         let _ = match kind {
-            0 => bank::look(&client, &keys, &book).await,
-            1..4 => bank::transfer(&client, &keys, &book).await,
-            4..7 => lists::change(&client, &keys, &book).await,
-            7 | 8 => registers::use_one(&client, &keys, &book).await,
+            0 => bank::read_all(&client, &keys, &recorder).await,
+            1..4 => bank::transfer(&client, &keys, &recorder).await,
+            4..7 => lists::change(&client, &keys, &recorder).await,
+            7 | 8 => registers::random_op(&client, &keys, &recorder).await,
             9 => {
-                watch::watch(&client, &keys, &book).await;
+                replica_reads::read_accounts(&client, &keys, &recorder).await;
                 Ok(())
             }
-            _ => duty::change(&client, &keys, &book).await,
+            _ => write_skew::change(&client, &keys, &recorder).await,
         };
     }
 }
 
 /// Locks, reads and releases `key`, retrying until it succeeds. This checks that no lock blocks the
 /// key forever.
-pub(super) async fn serve(client: &Rc<Client>, key: &Bytes, book: &Rc<RefCell<Book>>) {
+pub(super) async fn lock_until_success(
+    client: &Rc<Client>,
+    key: &Bytes,
+    recorder: &Rc<RefCell<Recorder>>,
+) {
     loop {
         let mut txn =
-            Session::begin(client, book, Locking::Pessimistic, CommitMode::TwoPhase).await;
+            Session::begin(client, recorder, Locking::Pessimistic, CommitMode::TwoPhase).await;
         match txn.get_for_update(key).await {
             Ok(_) => {
                 if txn.commit().await.is_ok() {
@@ -111,16 +115,20 @@ pub(super) async fn serve(client: &Rc<Client>, key: &Bytes, book: &Rc<RefCell<Bo
 }
 
 /// Begins a transaction with a random locking mode and commit mode.
-async fn begin(client: &Rc<Client>, book: &Rc<RefCell<Book>>) -> Session {
+async fn begin(client: &Rc<Client>, recorder: &Rc<RefCell<Recorder>>) -> Session {
     let locking =
         *pick(&mut client.rng(), &[Locking::Optimistic, Locking::Optimistic, Locking::Pessimistic]);
-    begin_with(client, book, locking).await
+    begin_with(client, recorder, locking).await
 }
 
-async fn begin_with(client: &Rc<Client>, book: &Rc<RefCell<Book>>, locking: Locking) -> Session {
+async fn begin_with(
+    client: &Rc<Client>,
+    recorder: &Rc<RefCell<Recorder>>,
+    locking: Locking,
+) -> Session {
     let modes = [CommitMode::TwoPhase, CommitMode::Async, CommitMode::OnePhase];
     let mode = *pick(&mut client.rng(), &modes);
-    Session::begin(client, book, locking, mode).await
+    Session::begin(client, recorder, locking, mode).await
 }
 
 /// Commits the transaction if `done` is `Ok`, and rolls it back otherwise.
@@ -135,11 +143,11 @@ async fn end(txn: Session, done: Result<()>) -> Result<()> {
 }
 
 /// Picks between 1 and `max` random keys, in random order.
-fn some(client: &Client, keys: &[Bytes], most: usize) -> Vec<Bytes> {
+fn random_keys(client: &Client, keys: &[Bytes], max: usize) -> Vec<Bytes> {
     let mut keys = keys.to_vec();
     let rng = &mut client.rng();
     shuffle(rng, &mut keys);
-    keys.truncate(1 + index(rng, most));
+    keys.truncate(1 + index(rng, max));
     keys
 }
 

@@ -10,23 +10,23 @@ use crate::{
     rng::index,
     store::txn::{
         client::Client,
-        session::{Book, Session},
+        session::{Recorder, Session},
     },
 };
 
 /// Runs one random operation on a random register.
-pub(super) async fn use_one(
+pub(super) async fn random_op(
     client: &Rc<Client>,
     keys: &Keys,
-    book: &Rc<RefCell<Book>>,
+    recorder: &Rc<RefCell<Recorder>>,
 ) -> Result<()> {
     let (register, kind) = {
         let rng = &mut *client.rng();
         (index(rng, keys.registers.len()), rng.range(0..3))
     };
-    let begun = book.borrow_mut().moment();
-    let mut txn = begin(client, book).await;
-    let (action, seen) = match act(&mut txn, keys, book, register, kind).await {
+    let begun = recorder.borrow_mut().next_time();
+    let mut txn = begin(client, recorder).await;
+    let (action, seen) = match act(&mut txn, keys, recorder, register, kind).await {
         Ok(done) => done,
         Err(error) => {
             txn.rollback();
@@ -35,14 +35,14 @@ pub(super) async fn use_one(
     };
     // Record the operation before committing, because it may take effect even if the client
     // crashes.
-    let operation = book.borrow_mut().registers[register].begin(action, begun);
+    let operation = recorder.borrow_mut().registers[register].begin(action, begun);
     let result = end(txn, Ok(())).await;
-    let book = &mut *book.borrow_mut();
-    let ended = book.moment();
+    let recorder = &mut *recorder.borrow_mut();
+    let ended = recorder.next_time();
     match &result {
-        Ok(()) => book.registers[register].answered(operation, ended, seen),
+        Ok(()) => recorder.registers[register].completed(operation, ended, seen),
         Err(Error::Undetermined { .. }) => {}
-        Err(_) => book.registers[register].refused(operation),
+        Err(_) => recorder.registers[register].rejected(operation),
     }
     result
 }
@@ -50,7 +50,7 @@ pub(super) async fn use_one(
 async fn act(
     txn: &mut Session,
     keys: &Keys,
-    book: &Rc<RefCell<Book>>,
+    recorder: &Rc<RefCell<Recorder>>,
     register: usize,
     kind: u64,
 ) -> Result<(Action, Seen)> {
@@ -61,12 +61,12 @@ async fn act(
     }
     let (action, seen, new) = match kind {
         1 => {
-            let new = book.borrow_mut().moment();
+            let new = recorder.borrow_mut().next_time();
             (Action::Put(new), Seen::Nothing, new)
         }
         _ => {
             let expected = txn.get_for_update(key).await?.as_ref().map(number);
-            let new = book.borrow_mut().moment();
+            let new = recorder.borrow_mut().next_time();
             (Action::Swap { expected, new }, Seen::Was(expected), new)
         }
     };

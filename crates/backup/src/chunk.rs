@@ -1,0 +1,166 @@
+//! Chunks: sorted runs of key-value pairs, stored once under their content hash.
+//!
+//! The hash covers the uncompressed pairs rather than the file. A later release can therefore
+//! change the compression without changing chunk ids.
+
+use std::{fmt, str::FromStr};
+
+use client::ExpiringPair;
+use sha2::{Digest as _, Sha256};
+use types::{
+    Bytes,
+    codec::{self, DecodeError, Reader, Writer},
+    typed,
+};
+
+/// The chunk format version that this build writes. It is also the newest version it can read.
+const VERSION: u8 = 1;
+
+/// The encoding overhead per pair in bytes: key length, value length and expiry time.
+const PAIR_OVERHEAD: u64 = 4 + 4 + 8;
+
+/// The maximum ratio of decompressed to compressed size in LZ4.
+const EXPANSION_MAX: u64 = 255;
+
+/// The compression of a chunk's contents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Compression {
+    Plain = 0,
+    Lz4 = 1,
+}
+
+/// The SHA-256 hash of a chunk's contents. Its hex form is the chunk's file name.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ChunkId(pub [u8; 32]);
+
+impl ChunkId {
+    /// Computes the id of a chunk from its uncompressed contents.
+    pub fn of(contents: &[u8]) -> ChunkId {
+        ChunkId(Sha256::digest(contents).into())
+    }
+}
+
+impl fmt::Display for ChunkId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl fmt::Debug for ChunkId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl FromStr for ChunkId {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<ChunkId, ()> {
+        let bytes = typed::bytes::from_hex(text).ok_or(())?;
+        let id = ChunkId(bytes.try_into().map_err(|_| ())?);
+        // Reject upper-case hex, so that each chunk has exactly one file name.
+        if id.to_string() == text { Ok(id) } else { Err(()) }
+    }
+}
+
+/// A manifest entry that refers to a chunk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Chunk {
+    /// The content hash that names the chunk's file.
+    pub id: ChunkId,
+    /// The inclusive lower bound of the chunk's keys. The range ends at the start of the next
+    /// chunk, or at the end of the section.
+    pub start: Bytes,
+    /// The number of pairs in the chunk.
+    pub pairs: u64,
+    /// The uncompressed size in bytes.
+    pub bytes: u64,
+}
+
+/// Returns the uncompressed size of a pair in a chunk.
+pub(crate) fn encoded_len(pair: &ExpiringPair) -> u64 {
+    PAIR_OVERHEAD + pair.key.len() as u64 + pair.value.len() as u64
+}
+
+/// Appends a pair to the contents of a chunk.
+pub(crate) fn put_pair(contents: &mut Vec<u8>, pair: &ExpiringPair) {
+    let mut writer = Writer::new();
+    writer.bytes(&pair.key).bytes(&pair.value).u64(pair.expire_at_ms.unwrap_or(0));
+    contents.append(&mut writer.finish());
+}
+
+/// Encodes a chunk file. The contents are compressed only if that makes them smaller.
+pub(crate) fn encode(contents: &[u8]) -> Vec<u8> {
+    let compressed = lz4_flex::block::compress(contents);
+    let (compression, body) = match compressed.len() < contents.len() {
+        true => (Compression::Lz4, &compressed[..]),
+        false => (Compression::Plain, contents),
+    };
+    let mut payload = vec![compression as u8];
+    payload.extend_from_slice(body);
+    let mut file = Vec::with_capacity(codec::RECORD_HEADER + payload.len());
+    codec::put_record(&mut file, VERSION, &payload);
+    file
+}
+
+impl Chunk {
+    /// Decodes the chunk's file and verifies it against this manifest entry.
+    ///
+    /// # Errors
+    /// Returns an error if the file is corrupt, does not match the entry, or was written by a newer
+    /// version.
+    pub fn decode(&self, file: &[u8]) -> Result<Vec<ExpiringPair>, DecodeError> {
+        let contents = self.contents(file)?;
+        if ChunkId::of(&contents) != self.id {
+            return Err(DecodeError::Invalid("chunk: content hash does not match the file name"));
+        }
+        let contents = Bytes::from(contents);
+        let mut reader = Reader::new(&contents);
+        let mut pairs: Vec<ExpiringPair> = Vec::new();
+        while reader.remaining() != 0 {
+            let (key, value) = (slice(&contents, &mut reader)?, slice(&contents, &mut reader)?);
+            let expire_at_ms = Some(reader.u64()?).filter(|&at| at != 0);
+            let is_next = match pairs.last() {
+                Some(last) => last.key < key,
+                None => self.start <= key,
+            };
+            if !is_next {
+                return Err(DecodeError::Invalid("chunk: keys are out of order"));
+            }
+            pairs.push(ExpiringPair { key, value, expire_at_ms });
+        }
+        match pairs.len() as u64 == self.pairs {
+            true => Ok(pairs),
+            false => Err(DecodeError::Invalid("chunk: pair count does not match the manifest")),
+        }
+    }
+
+    fn contents(&self, file: &[u8]) -> Result<Vec<u8>, DecodeError> {
+        let (version, payload, read) = codec::get_record(file)?;
+        if VERSION < version {
+            return Err(DecodeError::Newer { found: version.into(), known: VERSION.into() });
+        }
+        if read != file.len() {
+            return Err(DecodeError::Invalid("chunk: trailing bytes"));
+        }
+        let (&compression, body) = payload.split_first().ok_or(DecodeError::Truncated)?;
+        let (compressed, bad_length) = (body.len() as u64, DecodeError::Invalid("chunk length"));
+        match compression {
+            0 if compressed == self.bytes => Ok(body.to_vec()),
+            // Check the claimed size first, because decompression allocates that much memory up
+            // front.
+            1 if self.bytes <= compressed.saturating_mul(EXPANSION_MAX) => {
+                let len = usize::try_from(self.bytes).map_err(|_| bad_length)?;
+                let contents = lz4_flex::block::decompress(body, len);
+                contents.ok().filter(|contents| contents.len() == len).ok_or(bad_length)
+            }
+            0 | 1 => Err(bad_length),
+            _ => Err(DecodeError::NewerKind("chunk compression")),
+        }
+    }
+}
+
+/// Reads the next length-prefixed byte string without copying it.
+fn slice(contents: &Bytes, reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
+    reader.bytes().map(|bytes| contents.slice_ref(bytes))
+}

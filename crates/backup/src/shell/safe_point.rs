@@ -1,0 +1,64 @@
+//! The service safe point that protects a backup's snapshot from GC.
+
+use std::time::Duration;
+
+use client::TxnClient;
+use tokio::time::{Instant, sleep};
+use types::TimeStamp;
+
+use crate::{Error, Result};
+
+/// The TTL of the service safe point during a backup. An interrupted backup is only resumed if its
+/// timestamp is more recent than this.
+pub(super) const SAFE_POINT_TTL: Duration = Duration::from_secs(3600);
+
+/// The TTL of the service safe point after a backup completes, which lets the next backup be
+/// incremental. Two days tolerate one missed nightly backup.
+pub(super) const BASE_SAFE_POINT_TTL: Duration = Duration::from_secs(2 * 24 * 3600);
+
+/// How often a running backup renews its service safe point.
+const RENEW_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The service safe point of one backup.
+#[derive(Debug)]
+pub(super) struct ServiceSafePoint {
+    txns: TxnClient,
+    service: String,
+    at: TimeStamp,
+}
+
+impl ServiceSafePoint {
+    /// Creates a handle for the backup named `backup` with the timestamp `at`. This does not
+    /// register the safe point.
+    pub(super) fn new(txns: TxnClient, backup: &str, at: TimeStamp) -> ServiceSafePoint {
+        ServiceSafePoint { txns, service: format!("tinykv-backup-{backup}"), at }
+    }
+
+    /// Registers or renews the service safe point with the given TTL. Returns false if GC has
+    /// already passed the timestamp, in which case earlier reads may be incomplete.
+    pub(super) async fn update(&self, ttl: Duration) -> Result<bool> {
+        Ok(self.txns.set_service_safe_point(&self.service, self.at, ttl).await?)
+    }
+
+    /// Renews the service safe point periodically. Returns only if GC has passed the timestamp, or
+    /// if renewals fail for a whole TTL.
+    pub(super) async fn keep_alive(&self) -> Error {
+        let mut renewed_at = Instant::now();
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            match self.update(SAFE_POINT_TTL).await {
+                Ok(true) => renewed_at = Instant::now(),
+                Ok(false) => return Error::SafePointExceeded,
+                // Tolerate a scheduler outage until the last renewal expires.
+                Err(_) if renewed_at.elapsed() < SAFE_POINT_TTL => {}
+                Err(error) => return error,
+            }
+        }
+    }
+
+    /// Removes the service safe point, so that GC can advance.
+    pub(super) async fn release(self) {
+        // If the removal fails, the safe point expires with its TTL.
+        let _ = self.txns.remove_service_safe_point(&self.service).await;
+    }
+}

@@ -1,0 +1,81 @@
+//! Incremental encoding of a `tipb::SelectResponse`.
+
+use prost::Message;
+use proto::tipb::{Chunk, SelectResponse};
+use types::Bytes;
+
+use crate::Result;
+use crate::batch::Batch;
+use crate::context::Context;
+
+/// Maximum number of rows per chunk. Clients accept chunks of any size.
+const CHUNK_ROWS: usize = 1024;
+/// A chunk is full once it reaches this many bytes, regardless of its row count.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// Builds an encoded response from batches of rows.
+///
+/// Concatenating protobuf messages merges their fields. Each full chunk can therefore be encoded
+/// immediately, and a response as large as a region is held in memory only once.
+#[derive(Debug)]
+pub(crate) struct ResponseBuilder {
+    /// The offsets of the output columns, in output order.
+    offsets: Vec<usize>,
+    /// Concatenated encoded messages, each holding one full chunk.
+    full: Vec<u8>,
+    /// The encoded rows of the current chunk.
+    rows: Vec<u8>,
+    row_count: usize,
+    /// Scratch buffer for the end offsets of a row's datums.
+    ends: Vec<usize>,
+}
+
+impl ResponseBuilder {
+    pub(crate) fn new(offsets: Vec<usize>) -> ResponseBuilder {
+        let (full, rows, ends) = (Vec::new(), Vec::new(), Vec::new());
+        ResponseBuilder { offsets, full, rows, row_count: 0, ends }
+    }
+
+    /// Appends the selected rows of a batch.
+    pub(crate) fn add(&mut self, batch: &Batch, cx: &mut Context<'_>) -> Result<()> {
+        if self.offsets.is_empty() {
+            return Ok(());
+        }
+        for position in batch.positions().iter() {
+            let (row, ends) = (batch.row(position), &mut self.ends);
+            // The stored size usually approximates the output size, so a point query allocates only
+            // once.
+            self.rows.reserve(row.len());
+            batch.schema().write(row, &self.offsets, ends, &mut self.rows, cx)?;
+            self.row_count += 1;
+            if self.row_count == CHUNK_ROWS || CHUNK_BYTES <= self.rows.len() {
+                let chunk = SelectResponse { chunks: self.take_chunk(), ..Default::default() };
+                chunk.encode(&mut self.full).expect("encoding into a Vec cannot fail");
+                self.rows.reserve(CHUNK_BYTES);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the encoded response with all rows and warnings.
+    pub(crate) fn finish(mut self, cx: Context<'_>) -> Vec<u8> {
+        let rest = SelectResponse { chunks: self.take_chunk(), ..cx.into_response() };
+        self.full.reserve_exact(rest.encoded_len());
+        rest.encode(&mut self.full).expect("encoding into a Vec cannot fail");
+        self.full
+    }
+
+    /// Returns the memory usage in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.full.capacity() + self.rows.capacity()
+    }
+
+    /// Takes the buffered rows as one chunk. Returns an empty list if there are no buffered rows.
+    fn take_chunk(&mut self) -> Vec<Chunk> {
+        if self.row_count == 0 {
+            return Vec::new();
+        }
+        self.row_count = 0;
+        vec![Chunk { rows_data: Some(Bytes::from(std::mem::take(&mut self.rows))) }]
+    }
+}

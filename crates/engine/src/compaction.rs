@@ -1,0 +1,69 @@
+//! Estimates of the temporary disk space that compactions need.
+//!
+//! A compaction writes all of its output before it deletes its input. Both on-disk engines use
+//! levelled compaction. All of L0 is compacted at once with the overlapping SSTs of the base level,
+//! which is the first non-empty level below L0. Deeper levels are compacted one SST at a time, with
+//! the roughly ten SSTs that it overlaps in the next level.
+
+use std::path::Path;
+
+use runtime::real::disk_space;
+use types::limits;
+
+use crate::{Error, Result};
+
+/// The target size of an SST.
+const SST_BYTES: u64 = 64 << 20;
+
+/// The maximum size of the base level: its target size plus one excess SST.
+const BASE_LEVEL_BYTES: u64 = 5 * SST_BYTES;
+
+/// The input size of a compaction below the base level: one SST, the ten that it overlaps in the
+/// next level, and one more at each end.
+const DEEP_COMPACTION_BYTES: u64 = 13 * SST_BYTES;
+
+/// Estimates the size of the largest pending compaction of an LSM tree. `levels` holds the size of
+/// each level, starting with L0.
+pub(crate) fn largest(levels: &[u64]) -> u64 {
+    let Some((l0, below)) = levels.split_first() else { return 0 };
+    let mut filled = below.iter().copied().filter(|bytes| 0 < *bytes);
+    let first = filled.next().unwrap_or(0);
+    let deeper = match filled.next() {
+        None => 0,
+        Some(_) => below.iter().sum::<u64>().min(DEEP_COMPACTION_BYTES),
+    };
+    (l0 + first.min(BASE_LEVEL_BYTES)).max(deeper)
+}
+
+/// Returns `DiskFull` if the disk that holds `dir` lacks the space for a full compaction of `bytes`
+/// of data. The output is written before the input is deleted.
+pub(crate) fn check_disk_space(dir: &Path, bytes: u64) -> Result<()> {
+    let (capacity, available) = disk_space(dir);
+    if 0 < capacity && available < bytes + limits::DISK_COMPACTION_RESERVE_BYTES {
+        return Err(Error::DiskFull { path: dir.to_owned() });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn estimate_is_bounded_by_data_and_sst_count() {
+        const MIB: u64 = 1 << 20;
+        let cases: [(&[u64], u64); 6] = [
+            (&[], 0),
+            (&[0, 0, 0], 0),
+            (&[100, 0, 30], 130),
+            (&[100, 0, 200, 300], 500),
+            // All data below L0 is in a single level that exceeds the base level size.
+            (&[100, 0, 0, 5_000], 420),
+            (&[100, 0, 256, 2_000], 832),
+        ];
+        for (levels, expected) in cases {
+            let levels: Vec<u64> = levels.iter().map(|mib| mib * MIB).collect();
+            assert_eq!(largest(&levels), expected * MIB, "{levels:?}");
+        }
+    }
+}

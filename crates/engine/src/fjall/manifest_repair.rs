@@ -1,0 +1,251 @@
+//! Repairs the checksum mismatch that arises when fjall writes a manifest twice.
+//!
+//! fjall writes the manifest `v<number>`, fsyncs it, and then records its number and checksum in
+//! `current`. If the last fsync of that sequence fails, fjall considers the manifest uncommitted
+//! even though `current` refers to it. Another thread then writes the next manifest under the same
+//! number. If the process dies before updating `current`, the stored checksum belongs to contents
+//! that no longer exist.
+//!
+//! No data is lost in this case. Both versions were derived from the previous manifest. Its SSTs
+//! are kept until a new manifest is committed, and so are the journals of the data being flushed.
+//! The repair therefore adopts the second version if it is complete. If none of it reached the
+//! disk, the repair falls back to the previous manifest. That is safe because a manifest is fsynced
+//! before `current` refers to it, so only a second write can have emptied it.
+//!
+//! A mismatch that a single flipped bit explains is corruption, and is not repaired.
+//!
+//! The format is that of lsm-tree 3.1, with little-endian integers. A manifest holds its sections,
+//! then a table of contents (TOC), then a trailer:
+//!
+//! - The trailer is `"SFA!" 1 0 | XXH3 of the TOC u128 | TOC offset u64 | TOC length u64`.
+//! - The TOC is `"TOC!" | sections u32`, then for each section
+//!   `start u64 | length u64 | name length u16 | name`.
+//! - The section `tables` is `levels u8`, for each level `runs u8`, for each run `tables u32`, and
+//!   for each SST `number u64 | 0 | XXH3 u128 | sequence number u64`.
+
+use std::{fs, io, path::Path};
+
+use runtime::{Fs, real::RealFs};
+use types::codec::{DecodeError, Reader};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::startup;
+
+const END_MAGIC: &[u8] = b"SFA!\x01\0";
+
+/// The size of the trailer that follows the table of contents.
+const END_BYTES: usize = END_MAGIC.len() + 16 + 8 + 8;
+
+/// Points a keyspace's `current` file at a complete manifest. The file currently refers to manifest
+/// `number`, whose contents `found` do not match `checksum`. Returns false without changing
+/// anything unless the mismatch is due to fjall writing the manifest twice.
+pub(super) fn repair_current(
+    keyspace: &Path,
+    number: u64,
+    checksum: u128,
+    found: &[u8],
+) -> io::Result<bool> {
+    let path = |number: u64| keyspace.join(format!("v{number}"));
+    // Only the newest manifest can have been written twice. If a newer one exists, the number in
+    // `current` may be corrupt.
+    if path(number + 1).try_exists()? {
+        return Ok(false);
+    }
+    let (number, manifest) = match number.checked_sub(1) {
+        Some(before) if is_unwritten(found) => match fs::read(path(before)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            manifest => (before, manifest?),
+        },
+        _ => (number, found.to_owned()),
+    };
+    let Ok(tables) = tables(&manifest) else { return Ok(false) };
+    for table in tables {
+        if !keyspace.join("tables").join(table.to_string()).try_exists()? {
+            return Ok(false);
+        }
+    }
+    if is_flipped(found, checksum) {
+        return Ok(false);
+    }
+    // The fsync of this manifest may have failed too.
+    startup::rewrite(&path(number), &manifest)?;
+    let mut current = number.to_le_bytes().to_vec();
+    current.extend_from_slice(&xxh3_128(&manifest).to_le_bytes());
+    current.push(0);
+    RealFs::new().replace(&keyspace.join("current"), &current)?;
+    Ok(true)
+}
+
+/// Returns true if the file looks unsynced after a power failure, meaning that it is empty or has
+/// zeros in place of its trailer.
+fn is_unwritten(manifest: &[u8]) -> bool {
+    manifest.iter().rev().take(END_BYTES).all(|byte| *byte == 0)
+}
+
+/// Returns true if a single flipped bit in the manifest or the checksum explains the mismatch. This
+/// takes about a second for a manifest with a thousand SSTs.
+fn is_flipped(manifest: &[u8], checksum: u128) -> bool {
+    let mut manifest = manifest.to_owned();
+    (xxh3_128(&manifest) ^ checksum).is_power_of_two()
+        || (0..manifest.len() * 8).any(|bit| {
+            let (byte, mask) = (bit / 8, 1 << (bit % 8));
+            manifest[byte] ^= mask;
+            let fits = xxh3_128(&manifest) == checksum;
+            manifest[byte] ^= mask;
+            fits
+        })
+}
+
+/// Returns the numbers of the SSTs that a manifest lists, or an error if the manifest is incomplete
+/// or malformed.
+fn tables(manifest: &[u8]) -> Result<Vec<u64>, DecodeError> {
+    const MALFORMED: DecodeError = DecodeError::Invalid("manifest");
+    let part = |start: u64, len: u64| {
+        let (start, len) = (usize::try_from(start).ok()?, usize::try_from(len).ok()?);
+        manifest.get(start..start.checked_add(len)?)
+    };
+    let mut end = Reader::new(manifest.last_chunk::<END_BYTES>().ok_or(MALFORMED)?);
+    let (magic, checksum) = (end.take(END_MAGIC.len())?, end.take(16)?);
+    let list = part(end.u64()?.swap_bytes(), end.u64()?.swap_bytes()).ok_or(MALFORMED)?;
+    if magic != END_MAGIC || checksum != xxh3_128(list).to_le_bytes() {
+        return Err(MALFORMED);
+    }
+    let (mut list, mut section) = (Reader::new(list), None);
+    list.take(4)?;
+    for _ in 0..list.u32()?.swap_bytes() {
+        let found = part(list.u64()?.swap_bytes(), list.u64()?.swap_bytes());
+        let name_len = list.u16()?.swap_bytes();
+        if list.take(name_len.into())? == b"tables" {
+            section = found;
+        }
+    }
+    let mut section = Reader::new(section.ok_or(MALFORMED)?);
+    let mut tables = Vec::new();
+    for _level in 0..section.u8()? {
+        for _run in 0..section.u8()? {
+            for _table in 0..section.u32()?.swap_bytes() {
+                tables.push(section.u64()?.swap_bytes());
+                section.take(1 + 16 + 8)?;
+            }
+        }
+    }
+    section.finish()?;
+    Ok(tables)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use super::*;
+    use crate::{
+        Engine, Error, Options, Result,
+        contract::disk::{copy_dir, count_numbered, write_numbered},
+        fjall::FjallEngine,
+    };
+
+    fn open(dir: &Path) -> Result<FjallEngine> {
+        FjallEngine::open(dir, &Options::default())
+    }
+
+    /// Returns the directory, current manifest number and manifest contents of the given keyspace.
+    fn manifest(dir: &Path, keyspace: u32) -> (PathBuf, u64, Vec<u8>) {
+        let keyspace = dir.join("keyspaces").join(keyspace.to_string());
+        let current = fs::read(keyspace.join("current")).unwrap();
+        let number = u64::from_le_bytes(current[..8].try_into().unwrap());
+        let manifest = fs::read(keyspace.join(format!("v{number}"))).unwrap();
+        (keyspace, number, manifest)
+    }
+
+    /// Creates a database with two numbered batches, each flushed to its own SST. Returns the first
+    /// column family's manifest as of the first flush.
+    fn flushed_twice(dir: &Path) -> Vec<u8> {
+        let engine = open(dir).unwrap();
+        write_numbered(&engine, 0).unwrap();
+        engine.flush().unwrap();
+        let before = manifest(dir, 1).2;
+        write_numbered(&engine, 1).unwrap();
+        engine.flush().unwrap();
+        before
+    }
+
+    #[test]
+    fn manifest_parser_returns_all_ssts() {
+        let dir = tempfile::tempdir().unwrap();
+        let before = flushed_twice(dir.path());
+        let (keyspace, _, newest) = manifest(dir.path(), 1);
+        let [before, mut newest] = [before, newest].map(|manifest| tables(&manifest).unwrap());
+        assert_eq!((before.len(), newest.len()), (1, 2));
+        newest.sort();
+        let mut files: Vec<u64> = fs::read_dir(keyspace.join("tables"))
+            .unwrap()
+            .map(|file| file.unwrap().file_name().to_str().unwrap().parse().unwrap())
+            .collect();
+        files.sort();
+        assert_eq!(newest, files);
+    }
+
+    #[test]
+    fn twice_written_manifest_is_repaired_without_loss() {
+        let dir = tempfile::tempdir().unwrap();
+        let intact = dir.path().join("sound");
+        let before = flushed_twice(&intact);
+        let len = manifest(&intact, 1).2.len();
+        // `current` keeps the checksum of the first version, which lists both SSTs.
+        for (case, second) in
+            [("whole", before.clone()), ("empty", Vec::new()), ("zeros", vec![0; len])]
+        {
+            let dir = dir.path().join(case);
+            copy_dir(&intact, &dir).unwrap();
+            let (keyspace, number, _) = manifest(&dir, 1);
+            fs::write(keyspace.join(format!("v{}", number - 1)), &before).unwrap();
+            fs::write(keyspace.join(format!("v{number}")), second).unwrap();
+            for round in 0..2 {
+                let engine = open(&dir).unwrap_or_else(|error| panic!("{case}: {error}"));
+                assert_eq!(count_numbered(&engine).unwrap(), 2 + round, "{case}");
+                write_numbered(&engine, 2 + round).unwrap();
+            }
+        }
+    }
+
+    /// Corrupts a keyspace, given its directory, its newest manifest number and the contents of the
+    /// previous manifest.
+    type Corruption = fn(&Path, u64, &[u8]);
+
+    #[test]
+    fn unrepairable_manifest_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let intact = dir.path().join("sound");
+        let before = flushed_twice(&intact);
+        let cases: [(&str, Corruption); 4] = [
+            ("previous manifest is missing", |keyspace, number, _| {
+                // fjall may already have deleted this file.
+                let _ = fs::remove_file(keyspace.join(format!("v{}", number - 1)));
+                fs::write(keyspace.join(format!("v{number}")), "").unwrap();
+            }),
+            ("previous manifest lists a missing SST", |keyspace, number, before| {
+                fs::write(keyspace.join(format!("v{}", number - 1)), before).unwrap();
+                fs::write(keyspace.join(format!("v{number}")), "").unwrap();
+                let table = tables(before).unwrap()[0];
+                fs::remove_file(keyspace.join("tables").join(table.to_string())).unwrap();
+            }),
+            ("a newer manifest exists", |keyspace, number, before| {
+                fs::write(keyspace.join(format!("v{number}")), before).unwrap();
+                fs::write(keyspace.join(format!("v{}", number + 1)), before).unwrap();
+            }),
+            ("manifest holds garbage", |keyspace, number, before| {
+                fs::write(keyspace.join(format!("v{}", number - 1)), before).unwrap();
+                fs::write(keyspace.join(format!("v{number}")), [7; 300]).unwrap();
+            }),
+        ];
+        for (case, corrupt) in cases {
+            let dir = dir.path().join(case);
+            copy_dir(&intact, &dir).unwrap();
+            let (keyspace, number, _) = manifest(&dir, 1);
+            corrupt(&keyspace, number, &before);
+            for _ in 0..2 {
+                assert!(matches!(open(&dir), Err(Error::Corrupt { .. })), "{case}");
+            }
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Keeps RocksDB's compactions from filling the disk.
+//!
+//! A compaction writes all of its output before it deletes its input, and running out of space in
+//! between poisons the engine. RocksDB does not check the free space itself. However, it defers any
+//! compaction that could push the total SST size above a configured limit, and retries a second
+//! later. This module updates that limit whenever SSTs are created or deleted. The limit is the
+//! current SST size plus the free space, minus the reserve for other writers
+//! (`limits::DISK_COMPACTION_RESERVE_BYTES`).
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use ::rust_rocksdb::sst_file_manager::SstFileManager;
+use runtime::real::disk_space;
+use types::limits;
+
+/// With this much free space beyond the reserve, any compaction fits and no limit is set.
+const AMPLE_FREE_BYTES: u64 = 4 << 30;
+
+/// Added to both the space limit and the compaction buffer. RocksDB fails permanently if its SSTs
+/// reach the limit, which a flush could cause. The slack prevents this without giving compactions
+/// more space.
+const SLACK: u64 = 4 << 30;
+
+/// A compaction buffer larger than any disk, which blocks all compactions.
+const NO_COMPACTIONS: u64 = 1 << 60;
+
+/// Maintains RocksDB's limit on the total SST size.
+#[derive(Clone)]
+pub(super) struct SpaceLimit {
+    dir: PathBuf,
+    /// The disk space in bytes that compactions must leave free.
+    reserve: Arc<AtomicU64>,
+    pub(super) tables: SstFileManager,
+}
+
+impl SpaceLimit {
+    /// Creates the limiter for a database that is about to be opened in `dir`.
+    pub(super) fn new(dir: &Path) -> SpaceLimit {
+        let reserve = Arc::new(AtomicU64::new(limits::DISK_COMPACTION_RESERVE_BYTES));
+        let space_limit =
+            SpaceLimit { dir: dir.to_owned(), reserve, tables: SstFileManager::new() };
+        if space_limit.low_free_space().is_some() {
+            // RocksDB has not counted the existing SSTs yet, so block compactions until the first
+            // update.
+            space_limit.tables.set_compaction_buffer_size(NO_COMPACTIONS);
+            space_limit.tables.set_max_allowed_space_usage(NO_COMPACTIONS);
+        }
+        space_limit
+    }
+
+    /// Overrides the disk space reserve.
+    #[cfg(test)]
+    pub(super) fn set_reserve(&self, bytes: u64) {
+        self.reserve.store(bytes, Ordering::Relaxed);
+        self.update();
+    }
+
+    /// Recomputes the limit. Must be called after the database is opened, whenever its SSTs change,
+    /// and periodically while the disk is nearly full.
+    pub(super) fn update(&self) {
+        let limit = self
+            .low_free_space()
+            .map_or(0, |available| self.tables.get_total_size() + available + SLACK);
+        self.tables.set_max_allowed_space_usage(limit);
+        let reserve = self.reserve.load(Ordering::Relaxed);
+        self.tables.set_compaction_buffer_size(reserve + SLACK);
+    }
+
+    /// Returns the free disk space if it is low enough to require a limit.
+    fn low_free_space(&self) -> Option<u64> {
+        let (capacity, available) = disk_space(&self.dir);
+        let enough = self.reserve.load(Ordering::Relaxed) + AMPLE_FREE_BYTES;
+        (0 < capacity && available < enough).then_some(available)
+    }
+}

@@ -1,0 +1,169 @@
+//! A snapshot of the write buffer's backing engine, with an in-memory index of its lock keys.
+//!
+//! Every transactional read checks for a lock first, and usually finds none. The backing engine
+//! only holds the locks of transactions that were in flight at the last drain. Keeping those keys
+//! in memory avoids searching the memtables and SSTs for all other keys. A very large transaction
+//! disables the index until the next flush.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use types::{Bytes, KeyRange};
+
+use super::{
+    change::{Change, LOCK_CF},
+    lock_iter::LockIter,
+};
+use crate::{
+    ColumnFamily, Engine, Iter, Result, Snapshot,
+    tree::{Cursor, Entry, Tree},
+};
+
+/// The maximum number of lock keys to index.
+const KEYS_MAX: usize = 1024;
+
+/// The sorted [`LOCK_CF`] keys in the backing engine, or `None` if there are too many to index.
+#[derive(Clone, Debug)]
+pub(super) struct LockKeys(Option<Arc<[Bytes]>>);
+
+impl LockKeys {
+    /// Builds the index by scanning `snapshot`.
+    fn find(snapshot: &dyn Snapshot) -> Result<LockKeys> {
+        let mut iter = snapshot.iter(LOCK_CF, &KeyRange::all())?;
+        let mut keys = Vec::new();
+        let mut is_valid = iter.seek_to_first()?;
+        while is_valid {
+            if keys.len() == KEYS_MAX {
+                return Ok(LockKeys(None));
+            }
+            keys.push(Bytes::copy_from_slice(iter.key()));
+            is_valid = iter.next()?;
+        }
+        Ok(LockKeys(Some(keys.into())))
+    }
+
+    /// Returns the index as it will be after `changes` has been drained to the backing engine.
+    pub(super) fn after(&self, changes: &Tree<Change>) -> LockKeys {
+        let Some(keys) = &self.0 else { return LockKeys(None) };
+        let mut keys: BTreeSet<Bytes> = keys.iter().cloned().collect();
+        let mut cursor = Cursor::new(changes, &KeyRange::all());
+        cursor.seek_to_first();
+        while let Some(Entry { key, value: change }) = cursor.entry() {
+            match change.value() {
+                Some(_) => keys.insert(Bytes::copy_from_slice(key)),
+                None => keys.remove(key),
+            };
+            if KEYS_MAX < keys.len() {
+                return LockKeys(None);
+            }
+            cursor.next();
+        }
+        LockKeys(Some(keys.into_iter().collect()))
+    }
+
+    fn may_have(&self, key: &[u8]) -> bool {
+        self.0.as_ref().is_none_or(|keys| keys.binary_search_by(|known| known[..].cmp(key)).is_ok())
+    }
+}
+
+/// A snapshot of the backing engine that uses the lock key index to speed up lock lookups.
+#[derive(Debug)]
+pub(super) struct BackingSnapshot {
+    snapshot: Arc<dyn Snapshot>,
+    lock_keys: LockKeys,
+}
+
+impl BackingSnapshot {
+    /// Wraps `snapshot`, whose lock keys are `lock_keys`.
+    pub(super) fn new(snapshot: Arc<dyn Snapshot>, lock_keys: LockKeys) -> Arc<BackingSnapshot> {
+        Arc::new(BackingSnapshot { snapshot, lock_keys })
+    }
+
+    /// Takes a snapshot of `engine` and indexes its lock keys.
+    pub(super) fn of(engine: &dyn Engine) -> Result<Arc<BackingSnapshot>> {
+        let snapshot = engine.snapshot()?;
+        let lock_keys = LockKeys::find(&*snapshot)?;
+        Ok(BackingSnapshot::new(snapshot, lock_keys))
+    }
+
+    pub(super) fn lock_keys(&self) -> LockKeys {
+        self.lock_keys.clone()
+    }
+
+    /// Returns an iterator over the indexed lock keys, which avoids skipping lock tombstones in the
+    /// engine. Returns `None` for other column families or if the index is disabled.
+    fn lock_iter(&self, family: ColumnFamily, range: &KeyRange) -> Option<Box<dyn Iter>> {
+        let keys = self.lock_keys.0.as_ref().filter(|_| family == LOCK_CF)?;
+        Some(Box::new(LockIter::new(Arc::clone(&self.snapshot), Arc::clone(keys), range)))
+    }
+}
+
+impl Snapshot for BackingSnapshot {
+    fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
+        match family == LOCK_CF && !self.lock_keys.may_have(key) {
+            true => Ok(None),
+            false => self.snapshot.get(family, key),
+        }
+    }
+
+    fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        match self.lock_iter(family, range) {
+            Some(known) => Ok(known),
+            None => self.snapshot.iter(family, range),
+        }
+    }
+
+    fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        match self.lock_iter(family, range) {
+            Some(known) => Ok(known),
+            None => self.snapshot.iter_bounded(family, range),
+        }
+    }
+
+    fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
+        self.snapshot.scan(family, range)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{MemoryEngine, WriteBatch};
+
+    fn key(i: usize) -> Bytes {
+        Bytes::from(i.to_be_bytes().to_vec())
+    }
+
+    #[test]
+    fn index_is_disabled_above_key_limit() {
+        let engine = MemoryEngine::new();
+        let mut known = BackingSnapshot::of(&engine).unwrap().lock_keys();
+        assert!(!known.may_have(&key(0)));
+        // Each round adds locks and deletes those of the previous round. The third round exceeds
+        // the limit.
+        for (round, count) in [1, 500, KEYS_MAX + 1].into_iter().enumerate() {
+            let mut changes = Tree::default();
+            for i in 0..count {
+                changes.insert(&key(10 * i + round), Change::Put(Bytes::from("lock")));
+                if 0 < round {
+                    changes.insert(&key(10 * i + round - 1), Change::Removed);
+                }
+            }
+            known = known.after(&changes);
+            let is_known = count <= KEYS_MAX;
+            assert_eq!(known.0.as_ref().map(|keys| keys.len()), is_known.then_some(count));
+            assert!(known.may_have(&key(round)));
+            assert_eq!(known.may_have(&key(round + 1)), !is_known);
+        }
+        assert!(
+            known.after(&Tree::default()).may_have(&key(0)),
+            "the index must stay disabled until it is rebuilt"
+        );
+        let mut batch = WriteBatch::new();
+        batch.put(LOCK_CF, key(7), "lock");
+        engine.write(batch).unwrap();
+        let backing = BackingSnapshot::of(&engine).unwrap();
+        assert_eq!(backing.get(LOCK_CF, &key(7)).unwrap(), Some(Bytes::from("lock")));
+        assert_eq!(backing.get(LOCK_CF, &key(8)).unwrap(), None);
+        assert!(backing.lock_keys.may_have(&key(7)) && !backing.lock_keys.may_have(&key(8)));
+    }
+}

@@ -1,0 +1,112 @@
+//! An iterator over the indexed lock keys. It fetches their values with point reads.
+
+use std::{ops::Range, sync::Arc};
+
+use types::{Bytes, KeyRange};
+
+use super::change::LOCK_CF;
+use crate::{Iter, Result, Snapshot};
+
+pub(super) struct LockIter {
+    snapshot: Arc<dyn Snapshot>,
+    /// The indexed lock keys, sorted.
+    keys: Arc<[Bytes]>,
+    /// The indexes of the keys that are within the iterator's range.
+    inside: Range<usize>,
+    current: Option<(usize, Bytes)>,
+}
+
+impl LockIter {
+    /// Creates an iterator over the `keys` that are in `range`.
+    pub(super) fn new(
+        snapshot: Arc<dyn Snapshot>,
+        keys: Arc<[Bytes]>,
+        range: &KeyRange,
+    ) -> LockIter {
+        let start = keys.partition_point(|key| *key < range.start);
+        let end = match range.end.is_empty() {
+            true => keys.len(),
+            false => keys.partition_point(|key| *key < range.end),
+        };
+        LockIter { snapshot, keys, inside: start..end.max(start), current: None }
+    }
+
+    /// Moves to the first existing key at or after `index`.
+    fn forward(&mut self, index: usize) -> Result<bool> {
+        let mut indexes = index.max(self.inside.start)..self.inside.end;
+        self.find(&mut indexes)
+    }
+
+    /// Moves to the last existing key before `index`.
+    fn backward(&mut self, index: usize) -> Result<bool> {
+        let mut indexes = (self.inside.start..index.min(self.inside.end)).rev();
+        self.find(&mut indexes)
+    }
+
+    fn find(&mut self, indexes: &mut dyn Iterator<Item = usize>) -> Result<bool> {
+        self.current = None;
+        for index in indexes {
+            if let Some(value) = self.snapshot.get(LOCK_CF, &self.keys[index])? {
+                self.current = Some((index, value));
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn current(&self) -> &(usize, Bytes) {
+        self.current.as_ref().expect("iterator must be valid")
+    }
+}
+
+impl Iter for LockIter {
+    fn seek(&mut self, key: &[u8]) -> Result<bool> {
+        self.forward(self.keys.partition_point(|known| &known[..] < key))
+    }
+
+    fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool> {
+        self.backward(self.keys.partition_point(|known| &known[..] <= key))
+    }
+
+    fn seek_to_first(&mut self) -> Result<bool> {
+        self.forward(0)
+    }
+
+    fn seek_to_last(&mut self) -> Result<bool> {
+        self.backward(usize::MAX)
+    }
+
+    fn next(&mut self) -> Result<bool> {
+        match self.current {
+            Some((index, _)) => self.forward(index + 1),
+            None => Ok(false),
+        }
+    }
+
+    fn prev(&mut self) -> Result<bool> {
+        match self.current {
+            Some((index, _)) => self.backward(index),
+            None => Ok(false),
+        }
+    }
+
+    fn valid(&self) -> bool {
+        self.current.is_some()
+    }
+
+    fn key(&self) -> &[u8] {
+        &self.keys[self.current().0]
+    }
+
+    fn value(&self) -> &[u8] {
+        &self.current().1
+    }
+
+    fn key_bytes(&self) -> Bytes {
+        self.keys[self.current().0].clone()
+    }
+
+    fn value_bytes(&self) -> Bytes {
+        self.current().1.clone()
+    }
+}

@@ -1,0 +1,77 @@
+//! Memory accounting for outgoing responses. Responses to a slow client stay buffered in this
+//! process, so the server needs to track them until they are sent.
+
+use std::{
+    fmt,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use http_body::{Body, Frame};
+use tonic::Status;
+
+/// A hook that sees each response chunk before it is sent. The hook returns the same bytes, wrapped
+/// so that it can release their quota when they are dropped.
+///
+/// Large fields that are sent without copying bypass the hook, because their producer already
+/// accounts for them.
+#[derive(Clone, Default)]
+pub struct ResponseQuota(Option<Arc<dyn Fn(Bytes) -> Bytes + Send + Sync>>);
+
+impl ResponseQuota {
+    /// Creates a hook that passes response chunks through `count`.
+    pub fn counted(count: impl Fn(Bytes) -> Bytes + Send + Sync + 'static) -> ResponseQuota {
+        ResponseQuota(Some(Arc::new(count)))
+    }
+
+    pub(crate) fn track(&self, piece: Bytes) -> Bytes {
+        match &self.0 {
+            Some(count) => count(piece),
+            None => piece,
+        }
+    }
+
+    /// Applies the hook to the response body of a streaming call.
+    pub(crate) fn stream(
+        self,
+        response: http::Response<tonic::body::Body>,
+    ) -> http::Response<tonic::body::Body> {
+        match self.0 {
+            Some(_) => {
+                response.map(|body| tonic::body::Body::new(TrackedBody { body, quota: self }))
+            }
+            None => response,
+        }
+    }
+}
+
+impl fmt::Debug for ResponseQuota {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Leaving").field(&self.0.is_some()).finish()
+    }
+}
+
+struct TrackedBody {
+    body: tonic::body::Body,
+    quota: ResponseQuota,
+}
+
+impl Body for TrackedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let this = &mut *self;
+        let frame = Pin::new(&mut this.body).poll_frame(cx);
+        frame.map_ok(|frame| frame.map_data(|piece| this.quota.track(piece)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}

@@ -1,0 +1,68 @@
+//! Connects a [`StoreHandle`] to a store that runs without threads, as in the simulator.
+
+use std::{collections::VecDeque, sync::Arc, task::Waker, time::Duration};
+
+use types::RegionError;
+
+use super::{
+    StoreHandle, Views, Waiter,
+    inbox::{Capacity, Inbox, InboxItem},
+    waiters::Waiters,
+};
+use crate::store::{Input, Response, Token};
+
+/// The receiving end of a [`StoreHandle`]. The caller polls it for inputs and delivers the
+/// responses, in place of the store's threads.
+#[derive(Debug)]
+pub struct ManualDriver<A, W> {
+    inbox: Arc<Inbox<A, W>>,
+    waiters: Waiters<W>,
+}
+
+impl<A: Send + 'static, W: Waiter<A>> ManualDriver<A, W> {
+    /// Creates a handle and its driver. The caller must keep `views` up to date. Request tokens
+    /// start after `last`.
+    pub fn open(views: Arc<Views>, last: Token) -> (StoreHandle<A, W>, ManualDriver<A, W>) {
+        let inbox = Arc::new(Inbox::new(Capacity::default()));
+        let (syncs, applies) = (Arc::default(), Arc::default());
+        let handle = StoreHandle { inbox: Arc::clone(&inbox), views, syncs, applies };
+        (handle, ManualDriver { inbox, waiters: Waiters::after(last) })
+    }
+
+    /// Returns the queued requests and lock scan results, as inputs for
+    /// [`Store::step`](crate::Store::step). Other items, such as messages from other stores, are
+    /// discarded.
+    pub fn inputs<B>(&mut self) -> Vec<Input<B>> {
+        if self.inbox.is_empty() {
+            return Vec::new();
+        }
+        let mut incoming = VecDeque::new();
+        self.inbox.take(&mut incoming, Duration::ZERO);
+        let admit = |incoming| match incoming {
+            InboxItem::Request(request) => Some(Input::Request(self.waiters.admit(request))),
+            InboxItem::Done(Input::LocksScanned { since, ts, locked: held }) => {
+                Some(Input::LocksScanned { since, ts, locked: held })
+            }
+            _ => None,
+        };
+        incoming.into_iter().filter_map(admit).collect()
+    }
+
+    /// Delivers the store's response to the request's waiter.
+    pub fn respond(&mut self, token: Token, result: Result<Response<A>, RegionError>) {
+        let waiter = self.waiters.take(token);
+        wake(waiter.and_then(|waiter| waiter.respond(result)));
+    }
+
+    /// Notifies a read's waiter that its read index was confirmed in `term` and applied.
+    pub fn allow_read(&mut self, token: Token, term: u64) {
+        let waiter = self.waiters.take(token);
+        wake(waiter.and_then(|waiter| waiter.allow_read(term)));
+    }
+}
+
+fn wake(waker: Option<Waker>) {
+    if let Some(waker) = waker {
+        waker.wake();
+    }
+}

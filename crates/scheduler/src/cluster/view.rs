@@ -1,0 +1,151 @@
+//! The cluster view that scheduling decisions are based on: the cached metadata plus the influence
+//! of running operators.
+//!
+//! A decision is a pure function of the view and of a random number generator used to break ties.
+//! It returns a [`Plan`](crate::operator::Plan) and changes nothing.
+//!
+//! Running operators are counted as if they had finished, so a new peer adds to its store's load as
+//! soon as the operator starts. Otherwise, every decision would pick the same empty store.
+
+use std::{cell::OnceCell, collections::BTreeMap, time::Duration};
+
+use types::{PeerRole, RegionId, StoreId, marks::mutant};
+
+use super::{
+    Cluster, Health, KnownStore, Liveness, RegionInfo, RegionTree, StoreState, is_pending,
+};
+use crate::{ScheduleConfig, operator::Operators};
+
+/// A read-only view of the cluster for making scheduling decisions.
+#[derive(Debug)]
+pub(crate) struct ClusterView<'a> {
+    pub(crate) health: Health<'a>,
+    pub(crate) regions: &'a RegionTree,
+    pub(crate) config: &'a ScheduleConfig,
+    /// The desired number of voters per region.
+    pub(crate) max_replicas: usize,
+    operators: &'a Operators,
+    loads: BTreeMap<StoreId, Load>,
+    /// The stores that can receive a new peer, least loaded first. Computed lazily.
+    targets: OnceCell<Vec<StoreId>>,
+}
+
+/// A store's load after all running operators have finished.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Load {
+    /// The total weight of the store's regions.
+    pub(crate) weight: i64,
+    /// The number of leaders on the store.
+    pub(crate) leaders: i64,
+    /// The number of peers being added to the store.
+    pub(crate) adding: usize,
+    /// The number of peers being removed from the store.
+    pub(crate) removing: usize,
+}
+
+impl<'a> ClusterView<'a> {
+    pub(crate) fn new(
+        cluster: &'a Cluster,
+        operators: &'a Operators,
+        health: Health<'a>,
+    ) -> ClusterView<'a> {
+        let max_replicas = usize::try_from(cluster.config.max_peer_count).unwrap_or(usize::MAX);
+        let current_load = |(&id, known): (&StoreId, &KnownStore)| {
+            let regions = &cluster.regions;
+            let leaders = i64::try_from(regions.of_store(id).leaders).unwrap_or(i64::MAX);
+            let load = Load { weight: regions.weight_of(id), leaders, ..Load::default() };
+            (known.store.state != StoreState::Tombstone).then_some((id, load))
+        };
+        let mut loads: BTreeMap<StoreId, Load> =
+            cluster.stores.iter().filter_map(current_load).collect();
+        for operator in operators.running() {
+            if mutant!("what_is_under_way_counts_nothing") {
+                break;
+            }
+            if let Some(region) = cluster.regions.get(operator.region) {
+                operator.add_influence(region, &mut loads);
+            }
+        }
+        let (config, regions) = (health.config, &cluster.regions);
+        let targets = OnceCell::new();
+        ClusterView { health, regions, config, max_replicas, operators, loads, targets }
+    }
+
+    /// Overrides the store loads, so that tests can describe a cluster without creating all of its
+    /// regions.
+    #[cfg(feature = "testing")]
+    pub(crate) fn override_loads(&mut self, loads: &BTreeMap<StoreId, Load>) {
+        for (id, replacement) in loads {
+            if let Some(load) = self.loads.get_mut(id) {
+                load.weight = replacement.weight;
+                load.leaders = replacement.leaders;
+            }
+        }
+    }
+
+    /// Returns the load of `store` after all running operators have finished.
+    pub(crate) fn load(&self, store: StoreId) -> Load {
+        self.loads.get(&store).copied().unwrap_or_default()
+    }
+
+    /// Returns the stores that can receive a new peer, least loaded first.
+    pub(crate) fn targets(&self) -> &[StoreId] {
+        self.targets.get_or_init(|| {
+            let may_get = |store: &StoreId| self.filter_peer_target(*store).is_none();
+            let mut targets: Vec<StoreId> = self.stores().filter(may_get).collect();
+            targets.sort_by_key(|&store| self.load(store).weight);
+            targets
+        })
+    }
+
+    /// Returns the ids of all non-tombstone stores in ascending order.
+    pub(crate) fn stores(&self) -> impl Iterator<Item = StoreId> {
+        self.loads.keys().copied()
+    }
+
+    /// Returns whether the region has a running operator.
+    pub(crate) fn has_operator(&self, region: RegionId) -> bool {
+        !mutant!("several_operators_for_a_region") && self.operators.get(region).is_some()
+    }
+
+    /// Returns whether a region can be scheduled. It needs a live leader that sent a recent
+    /// heartbeat, and a healthy quorum. It must have no peer on an unregistered store that may
+    /// still register.
+    pub(crate) fn is_schedulable(&self, region: &RegionInfo) -> bool {
+        self.is_schedulable_since(region, self.regions.reported_at(region.region.id))
+    }
+
+    /// Like `is_schedulable`, but takes the time of the region's last heartbeat instead of looking
+    /// it up.
+    pub(crate) fn is_schedulable_since(
+        &self,
+        region: &RegionInfo,
+        reported_at: Option<Duration>,
+    ) -> bool {
+        let (Some(leader), Some(reported_at)) = (region.leader, reported_at) else { return false };
+        let peers = &region.region.peers;
+        self.health.now.saturating_sub(reported_at) <= self.config.region_heartbeat_timeout
+            && self.health.liveness(leader.store_id) == Liveness::Serving
+            && peers.iter().all(|peer| {
+                self.health.state(peer.store_id).is_some() || self.health.is_lost(region, peer)
+            })
+            && self
+                .health
+                .has_majority(region, peers.iter().filter(|peer| peer.role != PeerRole::Learner))
+    }
+
+    /// Returns whether the region is stable enough to move its peer on `leaving`. It must have
+    /// exactly `max_replicas` peers, all of them healthy voters. The peer on `leaving` may be
+    /// pending.
+    pub(crate) fn is_settled(&self, region: &RegionInfo, leaving: StoreId) -> bool {
+        let peers = &region.region.peers;
+        peers.len() == self.max_replicas
+            && peers.iter().all(|peer| peer.role == PeerRole::Voter)
+            && peers.iter().all(|peer| {
+                self.health.is_healthy(region, peer)
+                    || (peer.store_id == leaving
+                        && is_pending(region, peer)
+                        && self.health.is_serving(leaving))
+            })
+    }
+}

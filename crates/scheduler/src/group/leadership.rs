@@ -1,0 +1,45 @@
+//! Leadership transitions: starting to serve as the leader, and reloading after losing leadership.
+
+use std::collections::BTreeMap;
+
+use super::{PersistedState, ProcessState, Replicated, Role};
+use crate::{Now, Result, ScheduleConfig, storage::Batch};
+
+/// A function that applies persisted settings, given by name, to a scheduling configuration.
+pub type Restore = fn(&mut ScheduleConfig, &BTreeMap<String, String>);
+
+impl Replicated {
+    /// Starts serving requests. The new leader must have applied an entry from its own term, so it
+    /// has all committed records and earlier leaders cannot commit any more.
+    pub(super) fn start_serving(&mut self, now: Now) {
+        self.role = Role::Serving;
+        self.batch = Batch::new(self.scheduler.position());
+        self.scheduler.become_leader();
+        let mut schedule = self.settings.schedule.clone();
+        (self.settings.restore)(&mut schedule, self.scheduler.settings());
+        self.scheduler.set_schedule_config(schedule);
+        self.scheduler.set_rng(self.settings.rng.fork());
+        if self.settings.recover_from_stores && !self.process_state.is_log_current {
+            self.scheduler.start_id_tso_recovery(now);
+        }
+        // Record this member's address in case it has changed. The last remaining member of a group
+        // gets no Raft ticks in which to do so.
+        if self.scheduler.members().contains_key(&self.settings.member.id) {
+            let _ = self.put_member(self.local_member());
+        }
+        self.collect();
+    }
+
+    /// Reinitializes a deposed leader from its persisted state.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`new`](Replicated::new).
+    pub fn reload(&mut self, persisted: PersistedState, now: Now) -> Result<()> {
+        // If this member finished id and TSO recovery as the leader, it need not repeat it.
+        let is_log_current =
+            self.process_state.is_log_current || self.scheduler.check_recovered().is_ok();
+        let process_state = ProcessState { is_log_current, ..self.process_state };
+        *self = Replicated::init(persisted, self.settings.clone(), now, Some(process_state))?;
+        Ok(())
+    }
+}

@@ -1,0 +1,143 @@
+//! Handles the parts of a Raft `Ready` that need no disk I/O: role changes, outbound messages and
+//! committed entries.
+
+use raft::{ConfChange, Entry, EntryKind, Ready, RoleKind, Snapshot};
+use types::{
+    codec::DecodeError,
+    marks::{mutant, sometimes},
+};
+
+use super::{Replicated, Role, disk::Installed};
+use crate::{
+    Error, Now, Record, Result, Scheduler,
+    storage::{decode_records, decode_state},
+};
+
+impl Replicated {
+    /// Processes `Ready`s until the node has to wait for the disk or for other members.
+    pub(super) fn drain_ready(&mut self, now: Now) -> Result<()> {
+        loop {
+            while !self.needs_reload && self.node.has_ready() {
+                let ready = self.node.ready();
+                self.handle_ready(ready, now)?;
+            }
+            if !self.confirm_without_disk() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn handle_ready(&mut self, mut ready: Ready, now: Now) -> Result<()> {
+        if let Some(role) = ready.role {
+            let was_serving = self.is_serving();
+            self.role = match role.role {
+                RoleKind::Leader => Role::Elected,
+                _ => Role::Follower,
+            };
+            if was_serving && !mutant!("a_deposed_leader_keeps_its_state") {
+                // Drop the rest of this `Ready`, as a crash would. None of it has been
+                // acknowledged.
+                sometimes!("group: the leader is deposed");
+                self.needs_reload = true;
+                return Ok(());
+            }
+        }
+        if self.role == Role::Elected && mutant!("a_leader_serves_before_it_knows_everything") {
+            self.start_serving(now);
+        }
+        self.messages.append(&mut ready.messages);
+        let committed = std::mem::take(&mut ready.committed);
+        self.queue(ready)?;
+        for entry in committed {
+            self.apply(&entry, now)?;
+        }
+        Ok(())
+    }
+
+    /// Installs a snapshot that the leader sent in place of compacted entries.
+    pub(super) fn install(&mut self, snapshot: Snapshot) -> Result<Installed> {
+        sometimes!("group: a member installs a snapshot");
+        let (records, position) =
+            decode_state(&snapshot.data).map_err(|error| decode_error(&error))?;
+        let state = Scheduler::recover(records.iter().cloned(), position);
+        let state = state.map_err(|error| {
+            inconsistent(format!("member {} cannot install a snapshot: {error}", self.node.id()))
+        })?;
+        if state.cluster_id() != self.cluster_id() {
+            let (expected, found) = (self.cluster_id(), state.cluster_id());
+            return Err(Error::ClusterMismatch { expected, found });
+        }
+        (self.scheduler, self.committed) = (state, position);
+        self.checkpoint = None;
+        self.applied = (snapshot.meta.index, snapshot.meta.term);
+        self.node.storage_mut().reset_to_snapshot(snapshot.meta.clone());
+        Ok(Installed { meta: snapshot.meta, records, position })
+    }
+
+    /// Applies a committed entry. The serving leader skips the entry's records, since it applied
+    /// them before proposing.
+    fn apply(&mut self, entry: &Entry, now: Now) -> Result<()> {
+        let is_own = self.is_serving();
+        let encoded_records = match entry.kind {
+            EntryKind::Normal => entry.data.clone(),
+            EntryKind::ConfChange => {
+                let change =
+                    ConfChange::decode(&entry.data).map_err(|error| decode_error(&error))?;
+                let conf = self.node.apply_conf_change(&change);
+                if !conf.contains(self.node.id()) {
+                    return Err(Error::MemberRemoved { id: self.node.id() });
+                }
+                change.context
+            }
+        };
+        if !is_own && !encoded_records.is_empty() {
+            for record in decode_records(&encoded_records).map_err(|error| decode_error(&error))? {
+                self.scheduler.apply_committed(&record, now).map_err(|error| {
+                    inconsistent(format!(
+                        "member {} cannot apply entry {}: {error}",
+                        self.node.id(),
+                        entry.index
+                    ))
+                })?;
+                self.observe_record(&record, entry.index);
+                self.snapshot_after(&record);
+            }
+        }
+        self.node.applied(entry.index);
+        self.applied = (entry.index, entry.term);
+        if is_own {
+            while let Some((_, end)) = self.proposed.pop_front_if(|own| own.0 <= entry.index) {
+                self.committed = end;
+            }
+        } else {
+            self.committed = self.scheduler.position();
+        }
+        if self.role == Role::Elected && entry.term == self.node.term() {
+            self.start_serving(now);
+        }
+        self.reach_checkpoint(entry);
+        Ok(())
+    }
+
+    /// Marks the log as current if a leader has extended an id or TSO window since this process
+    /// started.
+    fn observe_record(&mut self, record: &Record, index: u64) {
+        let is_window = matches!(record, Record::IdWindow { .. } | Record::TsoWindow { .. });
+        self.process_state.is_log_current |= is_window && self.process_state.last_at_start < index;
+    }
+}
+
+/// Converts a failure to decode a Raft entry or snapshot into a storage error.
+fn decode_error(error: &DecodeError) -> Error {
+    engine::Error::unreadable("the scheduler's Raft log", error.to_string(), error).into()
+}
+
+fn inconsistent(detail: String) -> Error {
+    Error::Inconsistent { detail }
+}
+
+/// Converts a fatal Raft error, which means that this member's log conflicts with another member's
+/// or with its own persisted state.
+pub(super) fn fatal_raft_error(error: raft::Error) -> Error {
+    inconsistent(error.to_string())
+}

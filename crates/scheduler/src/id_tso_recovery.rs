@@ -1,0 +1,242 @@
+//! Id and TSO recovery: after a restart, the scheduler checks its log against the stores before it
+//! allocates ids or timestamps.
+//!
+//! The log bounds the ids and timestamps that may have been allocated, unless it was restored from
+//! an old backup. In that case the stores have seen higher values. After a start from disk,
+//! allocation therefore waits until every store has reported its high-water marks ([`Seen`]), or
+//! until [`ID_RECOVERY_TIMEOUT`] has elapsed. All other requests are served immediately.
+//!
+//! There are three outcomes:
+//!
+//! - The log covers everything the stores have seen. The log is current, and allocation resumes
+//!   after its windows.
+//! - A store has seen a value that the log does not cover, so the log is stale. Ids resume
+//!   [`IDS_SKIPPED`] above the highest reported id, and timestamps [`TS_AHEAD_MAX`] above the
+//!   highest reported timestamp. The margins cover values that are in flight or known only to
+//!   clients.
+//! - Some stores did not report in time. Ids resume [`IDS_SKIPPED`] above the highest id known from
+//!   the log or any store.
+//!
+//! Timestamps follow the wall clock, so they are usually safe even without recovery. They can
+//! repeat only when the TSO is ahead of the clock, either because the backup is so recent that its
+//! window has not passed yet, or because the clock was set back. A power failure can also make
+//! stores forget their latest timestamps, up to [`Seen::timestamp_bound`]. If the clock is behind
+//! the TSO, timestamps therefore resume above that bound. A backup from before the clock was set
+//! back is detected by the timestamps that stores have persisted since. If the backup is newer than
+//! those timestamps, it cannot be told apart from a current log.
+//!
+//! Stores running the first release cannot report high-water marks. The ids in their region
+//! heartbeats are used instead, even after recovery has finished. Late reports from stores that
+//! were unreachable are applied in the same way.
+//!
+//! The GC safe point and the key mode are also recovered from the stores, because neither garbage
+//! collection nor the choice of key mode can be undone.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use types::{
+    ApiMode, Bytes, Region, Seen, StoreId, TimeStamp,
+    limits::{ID_RECOVERY_TIMEOUT, IDS_SKIPPED, TS_AHEAD_MAX, TSO_WINDOW},
+    marks::mutant,
+    timestamp::LOGICAL_BITS,
+};
+
+use crate::{
+    Error, LogPosition, Now, Record, Response, Result, Scheduler, StoreState, id_alloc,
+    safe_point::{GC_WORKER, NEVER},
+};
+
+/// The state of id and TSO recovery.
+#[derive(Debug, Default)]
+pub(crate) struct IdTsoRecovery {
+    phase: Phase,
+    /// The stores that have reported their high-water marks.
+    reported: BTreeSet<StoreId>,
+    /// The highest values reported by any store so far.
+    seen: Seen,
+    outcome: Option<RecoveryOutcome>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    /// No recovery is needed, because the stores cannot have seen anything that this scheduler has
+    /// not.
+    #[default]
+    NotNeeded,
+    /// Allocation is blocked until all stores have reported or this deadline passes.
+    Waiting(Duration),
+    /// Allocation has resumed. Late reports are still applied.
+    Finished,
+}
+
+/// The outcome of id and TSO recovery, for logging.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveryOutcome {
+    /// Whether the stores have seen values that the log does not cover, which means the log is
+    /// stale.
+    pub was_behind: bool,
+    /// The stores that did not report before the deadline.
+    pub unreported: Vec<StoreId>,
+    /// The id at which allocation resumes.
+    pub next_id: u64,
+    /// Timestamp allocation resumes after this timestamp.
+    pub last_timestamp: TimeStamp,
+}
+
+impl Scheduler {
+    /// Starts recovery, blocking id and timestamp allocation until the stores have reported. Must
+    /// be called after loading a scheduler from disk and before serving requests. Does not block if
+    /// no stores are registered.
+    pub fn start_id_tso_recovery(&mut self, now: Now) {
+        // A new cluster has never allocated anything, so there is nothing to recover.
+        let is_new = !self.cluster.bootstrapped && self.ids.next() == 1;
+        if is_new || mutant!("stores_are_not_asked") {
+            return;
+        }
+        self.id_tso_recovery.phase = Phase::Waiting(now.monotonic + ID_RECOVERY_TIMEOUT);
+        self.maybe_finish_recovery(now);
+    }
+
+    /// Takes the latest recovery outcome, if there is a new one since the last call.
+    pub fn take_recovery_outcome(&mut self) -> Option<RecoveryOutcome> {
+        self.id_tso_recovery.outcome.take()
+    }
+
+    /// Handles a store's high-water marks, which it reports whenever it reconnects to the
+    /// scheduler. The store need not be registered.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if the reported id or timestamp is implausibly high.
+    pub fn report_seen(&mut self, now: Now, store: StoreId, seen: Seen) -> Result<Response<()>> {
+        // The safe point is itself an allocated timestamp.
+        let timestamp = seen.timestamp.max(seen.safe_point);
+        let seen = Seen { timestamp, timestamp_bound: seen.timestamp_bound.max(timestamp), ..seen };
+        if id_alloc::RECOVERED_ID_MAX < seen.id
+            || !self.oracle.can_resume_after(seen.timestamp_bound)
+        {
+            return Err(Error::invalid(format!(
+                "store {store} reported id {} and timestamp {}: at least one is too high to \
+                 resume allocation from",
+                seen.id, seen.timestamp_bound
+            )));
+        }
+        self.id_tso_recovery.reported.insert(store);
+        self.id_tso_recovery.seen = self.id_tso_recovery.seen.and(seen);
+        self.recover_safe_point(seen.safe_point);
+        if let Some(held) = seen.key_mode
+            && self.api_mode() == ApiMode::V1
+            && self.cluster.bootstrapped
+            && self.cluster.key_mode.is_none()
+        {
+            self.commit(Record::KeyModePinned(held));
+        }
+        match self.id_tso_recovery.phase {
+            Phase::Waiting(_) => self.maybe_finish_recovery(now),
+            Phase::Finished => self.catch_up(Vec::new()),
+            Phase::NotNeeded => {}
+        }
+        Ok(Response { value: (), after: LogPosition::default() })
+    }
+
+    /// Treats the region, peer and store ids in a region heartbeat as allocated.
+    pub(crate) fn observe_region_ids(&mut self, region: &Region) {
+        if self.id_tso_recovery.phase == Phase::NotNeeded {
+            return;
+        }
+        let peer_ids = region.peers.iter().map(|peer| peer.id.0.max(peer.store_id.0));
+        let highest = peer_ids.fold(region.id.0, u64::max);
+        if highest <= id_alloc::RECOVERED_ID_MAX && self.id_tso_recovery.seen.id < highest {
+            self.id_tso_recovery.seen.id = highest;
+            if self.id_tso_recovery.phase == Phase::Finished && self.ids.next() <= highest {
+                self.skip_ids();
+                self.set_recovery_outcome(true, Vec::new());
+            }
+        }
+    }
+
+    /// Returns `Recovering` while the stores may still report ids or timestamps that the log does
+    /// not cover.
+    pub(crate) fn check_recovered(&self) -> Result<()> {
+        match self.id_tso_recovery.phase {
+            Phase::Waiting(_) => {
+                Err(Error::Recovering { retry_after: LogPosition(self.position().0 + 1) })
+            }
+            Phase::NotNeeded | Phase::Finished => Ok(()),
+        }
+    }
+
+    /// Finishes recovery if all stores have reported or the deadline has passed.
+    pub(crate) fn maybe_finish_recovery(&mut self, now: Now) {
+        let Phase::Waiting(until) = self.id_tso_recovery.phase else { return };
+        let stores = self.cluster.stores.values().map(|known| &known.store);
+        let expected = stores.filter(|store| store.state != StoreState::Tombstone);
+        let reported = &self.id_tso_recovery.reported;
+        let unreported: Vec<StoreId> =
+            expected.map(|store| store.id).filter(|id| !reported.contains(id)).collect();
+        if unreported.is_empty() || until <= now.monotonic {
+            self.id_tso_recovery.phase = Phase::Finished;
+            self.catch_up(unreported);
+            let bound = self.id_tso_recovery.seen.timestamp_bound;
+            if self.oracle.is_ahead_of_clock(now) && self.oracle.last_timestamp() < bound {
+                // Clients may hold timestamps up to one window beyond what any store has seen.
+                self.resume_timestamps_after(later(bound, TSO_WINDOW));
+            }
+            // Blocked requests retry once this record is durable.
+            let end = self.ids.next().saturating_add(types::limits::ID_WINDOW);
+            self.commit(Record::IdWindow { end });
+        }
+    }
+
+    /// Advances the id allocator and the TSO past the reported values, if necessary.
+    fn catch_up(&mut self, unreported: Vec<StoreId>) {
+        let seen = self.id_tso_recovery.seen;
+        let was_behind =
+            self.ids.next() <= seen.id || self.oracle.last_timestamp() < seen.timestamp;
+        if was_behind || !unreported.is_empty() {
+            self.skip_ids();
+        }
+        if was_behind {
+            self.resume_timestamps_after(later(seen.timestamp_bound, TS_AHEAD_MAX));
+        }
+        if was_behind || !unreported.is_empty() {
+            self.set_recovery_outcome(was_behind, unreported);
+        }
+    }
+
+    fn resume_timestamps_after(&mut self, ts: TimeStamp) {
+        if !mutant!("timestamps_are_not_learned") {
+            self.oracle.skip_past(ts);
+        }
+    }
+
+    fn skip_ids(&mut self) {
+        let highest = self.ids.next().max(self.id_tso_recovery.seen.id);
+        self.ids.skip_to(highest.saturating_add(IDS_SKIPPED));
+    }
+
+    fn set_recovery_outcome(&mut self, was_behind: bool, unreported: Vec<StoreId>) {
+        let (next_id, last_timestamp) = (self.ids.next(), self.oracle.last_timestamp());
+        self.id_tso_recovery.outcome =
+            Some(RecoveryOutcome { was_behind, unreported, next_id, last_timestamp });
+    }
+
+    /// Raises the GC safe point to one reported by a store. That store may already have deleted
+    /// versions below it, so clients must not read there.
+    fn recover_safe_point(&mut self, safe_point: TimeStamp) {
+        if safe_point <= self.safe_points.gc || !self.cluster.bootstrapped {
+            return;
+        }
+        self.commit(Record::GcSafePoint(safe_point));
+        let service = Bytes::from_static(GC_WORKER);
+        let entry = self.safe_points.services.get(&service);
+        if entry.is_none_or(|entry| entry.safe_point < safe_point) {
+            self.commit(Record::ServiceSafePointPut { service, safe_point, expires_at: NEVER });
+        }
+    }
+}
+
+/// Returns `ts` advanced by the given duration.
+fn later(ts: TimeStamp, by: Duration) -> TimeStamp {
+    let by = u64::try_from(by.as_millis()).unwrap_or(u64::MAX);
+    TimeStamp(ts.0.saturating_add(by << LOGICAL_BITS))
+}

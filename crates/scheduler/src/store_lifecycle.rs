@@ -1,0 +1,267 @@
+//! The store lifecycle: up, offline (being decommissioned), tombstone, and purged.
+//!
+//! ```text
+//!  put_store ──▶ up ──remove_store──▶ offline ──no peers left──▶ tombstone ──purge──▶ only the id is kept
+//!                 ▲                      │
+//!                 └──────restore_store───┘
+//! ```
+//!
+//! A store that is permanently lost along with its data can be turned into a tombstone immediately
+//! with [`Scheduler::declare_stores_lost`].
+//!
+//! Store ids are never reused. A node that comes back with the data of a removed store is rejected
+//! with `StoreTombstone`.
+
+use std::collections::BTreeSet;
+
+use types::StoreId;
+
+use crate::{
+    Error, Record, Response, Result, Scheduler, Store, StoreState,
+    cluster::{KnownStore, Liveness},
+    recovery::needs_recovery,
+};
+
+impl Scheduler {
+    /// Starts decommissioning a store by marking it offline. Its peers are moved to other stores as
+    /// capacity allows, and it becomes a tombstone once it is empty. Does nothing if the store is
+    /// already offline.
+    ///
+    /// # Errors
+    /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
+    /// store is unknown or removed.
+    pub fn remove_store(&mut self, id: StoreId) -> Result<Response<()>> {
+        let response = self.set_state(id, StoreState::Offline)?;
+        // The store may already be empty.
+        self.placement.request_bury_check();
+        Ok(response)
+    }
+
+    /// Checks that decommissioning a store can finish, i.e. that enough other stores remain to hold
+    /// its replicas.
+    ///
+    /// # Errors
+    /// Returns `NotEnoughStores` if too few stores or failure domains remain.
+    pub fn check_removal(&self, id: StoreId) -> Result<()> {
+        let others = self
+            .schedule_config()
+            .replica_capacity(self.replacement_stores(id).map(|known| &known.store));
+        let replicas = self.cluster.config.max_peer_count;
+        let regions = self.cluster.regions.of_store(id).regions;
+        match regions == 0 || usize::try_from(replicas).is_ok_and(|required| required <= others) {
+            true => Ok(()),
+            false => Err(Error::NotEnoughStores { id, regions, replicas, others }),
+        }
+    }
+
+    /// Returns a message that explains why decommissioning an offline store is blocked and how to
+    /// unblock it. Returns `None` if there is no known blocker.
+    pub fn decommission_blocker(&self, id: StoreId) -> Option<String> {
+        let regions = self.cluster.regions.of_store(id).regions;
+        if regions == 0 || self.health().state(id) != Some(StoreState::Offline) {
+            return None;
+        }
+        if let Err(error) = self.check_removal(id) {
+            return Some(format!("{error}; add a store or lower max-replicas"));
+        }
+        if self.schedule_config().replica_schedule_limit == 0 {
+            return Some(format!(
+                "cannot decommission store {id}: its regions ({regions}) are not moved while \
+                 replica-schedule-limit is 0; raise the limit"
+            ));
+        }
+        let stranded = self.regions_without_space(id);
+        (0 < stranded).then(|| {
+            format!(
+                "cannot decommission store {id}: every store that could take its regions \
+                 ({stranded}) is low on space; free up disk space or add a store"
+            )
+        })
+    }
+
+    /// Returns the stores that could take over the replicas of store `id`. Includes disconnected
+    /// stores, but not down ones.
+    fn replacement_stores(&self, id: StoreId) -> impl Iterator<Item = &KnownStore> {
+        let health = self.health();
+        self.cluster.stores.values().filter(move |KnownStore { store, .. }| {
+            store.id != id
+                && store.state == StoreState::Up
+                && health.liveness(store.id) != Liveness::Down
+        })
+    }
+
+    /// Counts the regions on store `id` that need a replacement replica but have no target store
+    /// with enough free space.
+    fn regions_without_space(&self, id: StoreId) -> usize {
+        let is_low = |stats| self.schedule_config().is_low_on_space(stats);
+        let with_space =
+            self.replacement_stores(id).filter(|known| !known.stats.as_ref().is_some_and(is_low));
+        let with_space: Vec<StoreId> = with_space.map(|known| known.store.id).collect();
+        let replicas = self.cluster.config.max_peer_count as usize;
+        if replicas <= with_space.len() {
+            return 0;
+        }
+        let regions = self.cluster.regions.iter().map(|info| &info.region);
+        regions
+            .filter(|region| region.peer_on(id).is_some() && region.peers.len() <= replicas)
+            .filter(|region| with_space.iter().all(|store| region.peer_on(*store).is_some()))
+            .count()
+    }
+
+    /// Cancels the decommissioning of a store. Peers that were already moved away come back only
+    /// through normal balancing.
+    ///
+    /// # Errors
+    /// Returns `NotBootstrapped` before bootstrap, `StoreNotFound` if the store is unknown, and
+    /// `StoreTombstone` if it has already been removed.
+    pub fn restore_store(&mut self, id: StoreId) -> Result<Response<()>> {
+        self.set_state(id, StoreState::Up)
+    }
+
+    /// Checks that the stores can be declared lost. They must all be registered and disconnected,
+    /// and at least one other store must remain.
+    ///
+    /// # Errors
+    /// Returns `NotBootstrapped` before bootstrap, `StoreNotFound` for an unknown store, and
+    /// `StoreAlive` for one that may still be running. Returns `Invalid` if `ids` is empty or no
+    /// store would remain.
+    pub fn check_declare_lost(&self, ids: &[StoreId]) -> Result<Response<()>> {
+        self.cluster.check_bootstrapped()?;
+        if ids.is_empty() {
+            return Err(Error::invalid("no store specified"));
+        }
+        let health = self.health();
+        for &id in ids {
+            match health.state(id) {
+                None => return Err(Error::StoreNotFound { id }),
+                Some(StoreState::Tombstone) => {}
+                Some(StoreState::Up | StoreState::Offline) if health.is_heartbeat_overdue(id) => {}
+                Some(StoreState::Up | StoreState::Offline) => return Err(Error::StoreAlive { id }),
+            }
+        }
+        let remains =
+            |known: &&Store| known.state != StoreState::Tombstone && !ids.contains(&known.id);
+        match self.cluster.stores.values().map(|known| &known.store).any(|store| remains(&store)) {
+            true => Ok(self.cluster_response(())),
+            false => Err(Error::invalid(format!(
+                "cannot declare stores {:?} lost: no store would be left",
+                ids.iter().map(|id| id.0).collect::<Vec<_>>()
+            ))),
+        }
+    }
+
+    /// Declares stores permanently lost along with their data, making them tombstones immediately.
+    /// Regions that lose their quorum must be repaired separately by [`recovery`](crate::recovery).
+    ///
+    /// # Errors
+    /// Returns the same errors as [`check_declare_lost`](Scheduler::check_declare_lost).
+    pub fn declare_stores_lost(&mut self, ids: &[StoreId]) -> Result<Response<()>> {
+        let _ = self.check_declare_lost(ids)?;
+        let stores = ids.iter().filter_map(|id| self.cluster.stores.get(id));
+        let lost: Vec<Store> = stores.map(|known| known.store.clone()).collect();
+        for store in lost.into_iter().filter(|store| store.state != StoreState::Tombstone) {
+            self.commit(Record::StorePut(Store { state: StoreState::Tombstone, ..store }));
+        }
+        Ok(self.cluster_response(()))
+    }
+
+    /// Returns the ids of all tombstone stores, including purged ones.
+    pub fn removed_stores(&self) -> BTreeSet<StoreId> {
+        let stores = self.cluster.stores.values().map(|known| &known.store);
+        let removed = stores.filter(|store| store.state == StoreState::Tombstone);
+        removed.map(|store| store.id).chain(self.cluster.purged.iter().copied()).collect()
+    }
+
+    /// Returns whether any region lost its quorum to removed stores and has not been recovered yet.
+    pub fn has_lost_regions(&self) -> bool {
+        let removed = self.removed_stores();
+        let known = self.cluster.regions.iter().map(|info| &info.region);
+        self.cluster.bootstrapped && !removed.is_empty() && needs_recovery(&removed, known)
+    }
+
+    /// Records that a store's region heartbeat stream closed and was not replaced by a newer one.
+    /// This suggests a failure long before the heartbeat timeout would. The store receives no new
+    /// leaders or peers until its next heartbeat or
+    /// [`store_stream_opened`](Scheduler::store_stream_opened), but nothing is moved off it.
+    pub fn store_stream_closed(&mut self, id: StoreId) {
+        self.set_stream_closed(id, true);
+    }
+
+    /// Records that a store has opened a new region heartbeat stream.
+    pub fn store_stream_opened(&mut self, id: StoreId) {
+        self.set_stream_closed(id, false);
+    }
+
+    fn set_stream_closed(&mut self, id: StoreId, is_stream_closed: bool) {
+        if let Some(known) = self.cluster.stores.get_mut(&id) {
+            known.is_stream_closed = is_stream_closed;
+        }
+    }
+
+    /// Purges the metadata of all tombstone stores and returns their ids. The ids remain reserved.
+    ///
+    /// # Errors
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
+    pub fn purge_tombstones(&mut self) -> Result<Response<Vec<StoreId>>> {
+        self.cluster.check_bootstrapped()?;
+        let removed = self.cluster.stores.values().map(|known| &known.store);
+        let removed: Vec<StoreId> = removed
+            .filter(|store| store.state == StoreState::Tombstone)
+            .map(|store| store.id)
+            .collect();
+        for &store in &removed {
+            self.commit(Record::StorePurged { store });
+        }
+        Ok(self.cluster_response(removed))
+    }
+
+    /// Returns the cluster version, i.e. the lowest version among the non-tombstone stores. Returns
+    /// `None` if there are no stores or any store reports no version.
+    ///
+    /// # Errors
+    /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
+    pub fn oldest_version(&self) -> Result<Response<Option<String>>> {
+        self.cluster.check_bootstrapped()?;
+        let stores = self.cluster.stores.values().map(|known| &known.store);
+        let stores = stores.filter(|store| store.state != StoreState::Tombstone);
+        let oldest =
+            stores.map(|store| &store.version).min_by_key(|version| parse_version(version));
+        Ok(self.cluster_response(oldest.filter(|version| !version.is_empty()).cloned()))
+    }
+
+    fn set_state(&mut self, id: StoreId, state: StoreState) -> Result<Response<()>> {
+        let store = &self.cluster.check_reporting_store(id)?.store;
+        if store.state != state {
+            let store = Store { state, ..store.clone() };
+            self.commit(Record::StorePut(store));
+        }
+        Ok(self.cluster_response(()))
+    }
+}
+
+/// Parses a version into its numeric components, so that 8.10 sorts after 8.9. Ignores a leading
+/// `v` and any non-numeric suffix.
+fn parse_version(version: &str) -> Vec<u64> {
+    let text = version.strip_prefix('v').unwrap_or(version);
+    let end = text.find(|c: char| c != '.' && !c.is_ascii_digit()).unwrap_or(text.len());
+    text[..end].split('.').map(|number| number.parse().unwrap_or(0)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_are_compared_numerically() {
+        let mut versions = ["8.5.10", "v8.5.2", "7.1.0-alpha.3", "10.0.0", ""];
+        versions.sort_by_key(|version| parse_version(version));
+        assert_eq!(versions, ["", "7.1.0-alpha.3", "v8.5.2", "8.5.10", "10.0.0"]);
+    }
+
+    #[test]
+    fn remove_store_fails_before_bootstrap() {
+        let mut scheduler = Scheduler::new(types::ClusterId(7), types::ApiMode::V1);
+        let error = scheduler.remove_store(StoreId(1)).unwrap_err();
+        assert!(matches!(error, Error::NotBootstrapped));
+    }
+}

@@ -1,0 +1,212 @@
+//! Tests of schedulers and stores that restart at different addresses.
+//!
+//! Each test uses its own port, on loopback addresses that are unique to this process.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use client::{Client, Options, scheduler::Scheduler};
+use futures_util::future::join_all;
+use server::{Config, Roles, Server};
+use tempfile::TempDir;
+use types::ClusterId;
+
+use crate::members::{members, url, wait_for_agreement};
+
+pub(crate) const SCHEDULER: Roles = Roles { scheduler: true, store: false };
+pub(crate) const STORE: Roles = Roles { scheduler: false, store: true };
+
+/// The data directories and addresses of one test.
+pub(crate) struct Site {
+    root: TempDir,
+    port: u16,
+}
+
+impl Site {
+    pub(crate) fn new(port: u16) -> Site {
+        Site { root: tempfile::tempdir().unwrap(), port }
+    }
+
+    /// Returns the scheduler address on `host`.
+    pub(crate) fn address(&self, host: u8) -> String {
+        let [.., high, low] = std::process::id().to_be_bytes();
+        format!("127.{}.{low}.{host}:{}", high | 128, self.port)
+    }
+
+    pub(crate) fn addresses(&self, hosts: &[u8]) -> Vec<String> {
+        hosts.iter().map(|host| self.address(*host)).collect()
+    }
+
+    /// Returns the configuration for a node on `host` that uses data directory number `node`.
+    pub(crate) fn config(&self, node: usize, host: u8) -> Config {
+        let mut config = Config::default();
+        config.node.data_dir = self.root.path().join(node.to_string());
+        config.scheduler.addr = self.address(host);
+        let (host, _) = config.scheduler.addr.split_once(':').unwrap();
+        config.server.addr = format!("{host}:{}", self.port + 100);
+        config.server.status_addr = String::new();
+        config
+    }
+
+    /// Starts all nodes concurrently, with node `n` on `hosts[n]`.
+    async fn start(
+        &self,
+        hosts: &[u8],
+        roles: Roles,
+        change: impl Fn(usize, &mut Config),
+    ) -> Vec<Server> {
+        let started = hosts.iter().enumerate().map(|(node, host)| {
+            let mut config = self.config(node, *host);
+            change(node, &mut config);
+            Server::start(config, roles)
+        });
+        join_all(started).await.into_iter().map(Result::unwrap).collect()
+    }
+
+    /// Starts schedulers that all have the same `scheduler.initial-cluster`.
+    async fn start_listed(&self, hosts: &[u8], roles: Roles) -> Vec<Server> {
+        let list =
+            |_, config: &mut Config| config.scheduler.initial_cluster = self.addresses(hosts);
+        self.start(hosts, roles, list).await
+    }
+}
+
+/// Waits until all schedulers are voters, agree on a leader and list each other at their current
+/// addresses.
+pub(crate) async fn wait_until_settled(servers: &[Server]) -> ClusterId {
+    let servers: Vec<&Server> = servers.iter().collect();
+    let urls: BTreeSet<String> = servers.iter().map(|server| url(server)).collect();
+    let client = Scheduler::new(&urls, Duration::from_secs(60)).unwrap();
+    loop {
+        let listed = wait_for_agreement(&servers)
+            .await
+            .members
+            .into_iter()
+            .flat_map(|member| member.client_urls);
+        if BTreeSet::from_iter(listed) == urls
+            && client.describe_members().await.unwrap().learners.is_empty()
+        {
+            client.alloc_id(Default::default()).await.unwrap();
+            return client.cluster_id();
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+pub(crate) async fn stop(servers: Vec<Server>) {
+    join_all(servers.into_iter().map(|server| server.shutdown(Duration::from_secs(5)))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_number_of_schedulers_can_change_address() {
+    let (site, mut cluster) = (Site::new(2401), None);
+    for hosts in [[1, 2, 3], [1, 2, 13], [21, 22, 13], [31, 32, 33]] {
+        let servers = site.start_listed(&hosts, SCHEDULER).await;
+        let id = wait_until_settled(&servers).await;
+        assert_eq!(*cluster.get_or_insert(id), id);
+        stop(servers).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn joined_members_rediscover_each_other_via_join_address() {
+    let (site, mut cluster) = (Site::new(2402), None);
+    for hosts in [[1, 2, 3], [11, 12, 13]] {
+        let join = |node, config: &mut Config| {
+            config.scheduler.join =
+                if node == 0 { Vec::new() } else { site.addresses(&hosts[..1]) };
+        };
+        let servers = site.start(&hosts, SCHEDULER, join).await;
+        let id = wait_until_settled(&servers).await;
+        assert_eq!(*cluster.get_or_insert(id), id);
+        stop(servers).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_can_swap_addresses() {
+    let site = Site::new(2403);
+    let servers = site.start_listed(&[1, 2, 3], Roles::ALL).await;
+    wait_until_settled(&servers).await;
+    let connect = async || Client::connect(site.addresses(&[1, 2, 3]), Options::default()).await;
+    connect().await.unwrap().raw().put("key", "before").await.unwrap();
+    stop(servers).await;
+
+    // The members find each other using only the recorded addresses.
+    let servers = site.start(&[2, 3, 1], Roles::ALL, |_, _| {}).await;
+    wait_until_settled(&servers).await;
+    let client = connect().await.unwrap();
+    assert_eq!(client.raw().get("key").await.unwrap().unwrap(), "before");
+    let stores = client.stores().await.unwrap();
+    for server in &servers {
+        let id = server.storage().unwrap().ident().store_id;
+        let store = stores.iter().find(|store| store.id == id).unwrap();
+        assert_eq!(
+            (&store.address, store.state),
+            (&server.ready().store_addresses[0], client::StoreState::Up)
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ignores_other_cluster_at_old_addresses() {
+    let site = Site::new(2404);
+    let servers = site.start_listed(&[1, 2, 3], Roles::ALL).await;
+    let cluster = wait_until_settled(&servers).await;
+    let old = Client::connect(site.addresses(&[1]), Options::default()).await.unwrap();
+    old.raw().put("key", "before").await.unwrap();
+    stop(servers).await;
+
+    // Start another cluster at the old addresses. Its first member has the same member ID as the
+    // original cluster's.
+    let other_site = Site::new(2404);
+    let others = other_site.start_listed(&[1, 2, 3], SCHEDULER).await;
+    let other = wait_until_settled(&others).await;
+    let servers = site.start_listed(&[11, 12, 13], Roles::ALL).await;
+    assert_eq!(
+        (wait_until_settled(&servers).await, wait_until_settled(&others).await),
+        (cluster, other)
+    );
+    let client = Client::connect(site.addresses(&[11]), Options::default()).await.unwrap();
+    assert_eq!(client.raw().get("key").await.unwrap().unwrap(), "before");
+    assert_eq!(old.timestamp().await.unwrap_err().code(), types::Code::ClusterMismatch);
+
+    // A client that also knows a current address skips the other cluster.
+    let both = Scheduler::new(site.addresses(&[1, 11]), Duration::from_secs(60)).unwrap();
+    assert!(
+        both.of_cluster(cluster).is_bootstrapped(Default::default()).await.unwrap().bootstrapped
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_remaining_scheduler_can_change_address() {
+    let site = Site::new(2405);
+    stop(site.start(&[1], SCHEDULER, |_, _| {}).await).await;
+    let first = site.start(&[11], SCHEDULER, |_, _| {}).await;
+    let cluster = wait_until_settled(&first).await;
+
+    let mut config = site.config(1, 12);
+    config.scheduler.join = site.addresses(&[11]);
+    let second = Server::start(config, SCHEDULER).await.unwrap();
+    let listed = wait_for_agreement(&[&first[0], &second]).await.members;
+    let id = listed.iter().find(|member| member.client_urls[0] == url(&second)).unwrap().member_id;
+    let client = Scheduler::new(site.addresses(&[11]), Duration::from_secs(60)).unwrap();
+    while client.remove_member(id).await.is_err() {}
+    stop(first).await;
+
+    let moved = site.start(&[21], SCHEDULER, |_, _| {}).await;
+    assert_eq!(wait_until_settled(&moved).await, cluster);
+    assert_eq!(members(&moved[0]).await.members.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unresolvable_name_does_not_block_startup() {
+    // A name with an empty label fails to resolve without a DNS query being sent.
+    let (site, unknown) = (Site::new(2406), "not..there:2379".to_owned());
+    let list = [site.addresses(&[1, 2]), vec![unknown.clone()]].concat();
+    let listed = |_, config: &mut Config| config.scheduler.initial_cluster = list.clone();
+    let schedulers = site.start(&[1, 2], SCHEDULER, listed).await;
+    let mut config = site.config(9, 9);
+    config.scheduler.endpoints = vec![unknown, site.address(1)];
+    let store = Server::start(config, STORE).await.unwrap();
+    assert_eq!(store.ready().cluster_id, schedulers[1].ready().cluster_id);
+}

@@ -1,0 +1,419 @@
+//! Authorization tests for clusters that assign roles to certificate names.
+//!
+//! This file checks which requests each role may send. The submodules check what those requests can
+//! change.
+
+mod cluster_state;
+mod rig;
+mod transactions;
+
+use std::path::Path;
+
+use client::{CertificateFiles, Client, Options, Security, dial::Dialer, shell::http::send};
+use http_body_util::Full;
+use proto::{
+    kvrpcpb::{
+        ApiVersion, Context, Mutation, PrewriteRequest, RawPutRequest, ResolveLockRequest,
+        ScanLockRequest,
+    },
+    metapb,
+    tikvpb::{
+        BatchCommandsRequest,
+        batch_commands_request::{Request as BatchedRequest, request::Cmd as Command},
+        tikv_client::TikvClient,
+    },
+};
+use server::{Config, Roles, Server};
+use tls::authority::Purpose;
+use tonic::{Request, Status, body::Body, transport::Channel};
+use tower::Service;
+use types::{Bytes, Code, KeyRange, Region, RegionEpoch, key};
+
+use crate::encrypted::{DAY, TIMEOUT, TestCa, assert_reads_and_writes, config, today};
+
+/// The roles in ascending order. Each role includes the permissions of the preceding ones.
+const ROLES: [&str; 4] = ["read", "write", "admin", "peer"];
+
+/// Starts a cluster whose roles file has an entry for the node, one client name per role, and the
+/// lines in `extra_roles`.
+async fn with_roles(
+    authority: &TestCa,
+    extra_roles: &str,
+    change: impl FnOnce(&mut Config),
+) -> Server {
+    let mut config = config();
+    change(&mut config);
+    authority.enable_tls(&mut config);
+    config.security.roles_path = authority.dir().join("roles.toml");
+    let mut roles = format!("node = \"peer\"\n{extra_roles}");
+    for role in ROLES {
+        roles += &format!("{role} = \"{role}\"\n");
+    }
+    std::fs::write(&config.security.roles_path, roles).unwrap();
+    Server::start(config, Roles::ALL).await.unwrap()
+}
+
+/// The outcome of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    /// The request reached its service.
+    Served,
+    /// The certificate lacks the required role.
+    RoleMissing,
+    /// The request was rejected because it used plaintext.
+    Plaintext,
+    /// The connection failed. `encrypted.rs` tests the specific causes.
+    NoConnection,
+}
+
+/// Makes a gRPC call and returns its outcome. The message is malformed, so an authorized call has
+/// no side effects.
+async fn call(channel: &mut Channel, path: &str) -> Outcome {
+    let message = Full::new(Bytes::from_static(&[0, 0, 0, 0, 1, 0xff]));
+    let request = http::Request::post(path).header("content-type", "application/grpc");
+    let request = request.body(Body::new(message)).unwrap();
+    let response = async {
+        std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
+        channel.call(request).await
+    };
+    let response = match tokio::time::timeout(TIMEOUT, response).await.expect(path) {
+        Ok(response) => response,
+        Err(_) => return Outcome::NoConnection,
+    };
+    let header = |name| response.headers().get(name).map(|value| value.to_str().unwrap());
+    match header("grpc-status") {
+        Some("7") => Outcome::RoleMissing,
+        Some("16") => Outcome::Plaintext,
+        Some("12") => panic!("method {path} is not implemented"),
+        _ => Outcome::Served,
+    }
+}
+
+/// Sends an HTTP request, given as `METHOD /path`, and returns its outcome.
+async fn request(security: &Security, port: &str, request_line: &str) -> Outcome {
+    let Ok(response) = send(security, port, request_line, "?", TIMEOUT).await else {
+        return Outcome::NoConnection;
+    };
+    match response.status {
+        403 => Outcome::RoleMissing,
+        400 if response.body.contains("takes TLS only") => Outcome::Plaintext,
+        status => {
+            let route_exists =
+                status != 405 && (status != 404 || request_line.contains(UNKNOWN_ID));
+            assert!(route_exists, "route {request_line} does not exist: {}", response.body);
+            Outcome::Served
+        }
+    }
+}
+
+/// A service, some of its methods, and the index in [`ROLES`] of the role that they require.
+type Row = (String, Vec<String>, usize);
+
+/// Parses the table of required roles in `docs/reference/authorization.md`.
+fn documented_roles() -> Vec<Row> {
+    let manual = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/authorization.md");
+    let manual = std::fs::read_to_string(manual).unwrap();
+    let table = manual.split_once("| service | role | methods |\n|---|---|---|\n").unwrap().1;
+    let row = |row: &str| {
+        let cells: Vec<&str> = row.trim_matches('|').split('|').map(str::trim).collect();
+        let methods = cells[2].split(", ").map(str::to_owned).collect();
+        let needed = ROLES.iter().position(|role| *role == cells[1]).unwrap();
+        (cells[0].trim_matches('`').to_owned(), methods, needed)
+    };
+    table.lines().take_while(|line| line.starts_with('|')).map(row).collect()
+}
+
+/// The services on a store's port. All others are on the scheduler's port.
+const STORE_SERVICES: [&str; 8] = [
+    "tikvpb.Tikv",
+    "tinykvpb.TinyKv",
+    "deadlock.Deadlock",
+    "tinykv.internal.Presence",
+    "tinykv.internal.RawExport",
+    "tinykv.internal.StoreRecovery",
+    "tinykv.internal.StoreTransport",
+    "tinykv.internal.TxnExport",
+];
+
+/// A value that matches no existing ID or name.
+const UNKNOWN_ID: &str = "987654";
+
+/// Extracts the HTTP methods and paths from the `.route(...)` calls in a source file.
+fn routes(source: &str) -> Vec<(&'static str, String)> {
+    let mut routes = Vec::new();
+    for route in source.split(".route(").skip(1) {
+        // Ignore any code after the last call in a chain.
+        let route = route.split(";\n").next().unwrap().split("\n}").next().unwrap();
+        let path = route.split('"').nth(1).unwrap().split('/');
+        let path = path.map(|part| if part.starts_with('{') { UNKNOWN_ID } else { part });
+        let path = path.collect::<Vec<_>>().join("/");
+        let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '(';
+        let has = |method: &&str| route.split(|c| !is_name(c)).any(|word| word.starts_with(method));
+        let methods = [("get(", "GET"), ("post(", "POST"), ("put(", "PUT"), ("delete(", "DELETE")];
+        let served = methods.into_iter().filter(|(handler, _)| has(handler));
+        routes.extend(served.map(|(_, method)| (method, path.clone())));
+    }
+    routes
+}
+
+/// Returns the HTTP routes of the scheduler's port and of the store's status port.
+fn all_routes() -> [Vec<(&'static str, String)>; 2] {
+    let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let read = |file: &Path| routes(&std::fs::read_to_string(file).unwrap());
+    let mut scheduler = read(&crates.join("rpc/src/monitoring/probes.rs"));
+    let mut store = read(&crates.join("store-server/src/service/status.rs"));
+    store.extend(scheduler.iter().cloned());
+    for file in std::fs::read_dir(crates.join("scheduler-server/src/http_api")).unwrap() {
+        scheduler.extend(read(&file.unwrap().path()).into_iter().map(|(method, path)| {
+            let prefix = match path.split('/').nth(1) {
+                Some("api") => "",
+                Some("keyspaces") => "/pd/api/v2",
+                _ => "/pd/api/v1",
+            };
+            (method, format!("{prefix}{path}"))
+        }));
+    }
+    assert!(
+        40 < scheduler.len() && 6 < store.len(),
+        "too few routes were extracted from the source files"
+    );
+    [scheduler, store]
+}
+
+#[tokio::test]
+async fn every_endpoint_requires_its_documented_role() {
+    let (ours, theirs) = (TestCa::new(), TestCa::new());
+    let server = with_roles(&ours, "", |_| {}).await;
+    let ca = ours.dir().join("ca.pem");
+    let foreign =
+        CertificateFiles { ca: ca.clone(), ..theirs.issue("peer", Purpose::Client, today()) };
+    let expired = today().start - DAY..today().start;
+    let with = |files: CertificateFiles| Security::open(files).unwrap();
+    // Each caller has a label, TLS settings, and either the rank of its role or the outcome that
+    // all of its requests should have.
+    let mut callers = vec![
+        ("plain text", Security::default(), Err(Outcome::Plaintext)),
+        ("none", with(CertificateFiles { ca, ..Default::default() }), Err(Outcome::NoConnection)),
+        ("foreign", with(foreign), Err(Outcome::NoConnection)),
+        ("expired", with(ours.issue("late", Purpose::Client, expired)), Err(Outcome::NoConnection)),
+    ];
+    for (rank, role) in ROLES.into_iter().enumerate() {
+        callers.push((role, with(ours.issue(role, Purpose::Client, today())), Ok(rank)));
+    }
+
+    let ready = server.ready();
+    let (scheduler, store) =
+        (ready.scheduler.unwrap().to_string(), ready.store().unwrap().to_string());
+    let (table, status) = (documented_roles(), ready.status().unwrap().to_string());
+    let needed_over_http = |method: &str| {
+        let has = |(service, methods, _): &&Row| {
+            service == "HTTP" && methods.iter().any(|known| known == method)
+        };
+        table.iter().find(has).unwrap().2
+    };
+    let [scheduler_routes, store_routes] = all_routes();
+    for (caller, security, access) in callers {
+        let expected = |needed| match access {
+            Err(outcome) => outcome,
+            Ok(rank) if rank < needed => Outcome::RoleMissing,
+            Ok(_) => Outcome::Served,
+        };
+        let [mut to_scheduler, mut to_store] = [&scheduler, &store]
+            .map(|port| Dialer::to(port, TIMEOUT, &security).unwrap().connect_lazy());
+        for (service, methods, needed) in table.iter().filter(|(service, ..)| service != "HTTP") {
+            let is_store_service = STORE_SERVICES.contains(&&service[..]);
+            let channel = if is_store_service { &mut to_store } else { &mut to_scheduler };
+            for method in methods {
+                let path = format!("/{service}/{method}");
+                assert_eq!(call(channel, &path).await, expected(*needed), "{caller}: {path}");
+            }
+        }
+        for (port, routes) in [(&scheduler, &scheduler_routes), (&status, &store_routes)] {
+            for (method, path) in routes {
+                let request_line = format!("{method} {path}");
+                let expected = expected(needed_over_http(method));
+                assert_eq!(
+                    request(&security, port, &request_line).await,
+                    expected,
+                    "{caller}: {request_line}"
+                );
+            }
+        }
+    }
+}
+
+fn range(start: &'static str, end: &'static str) -> KeyRange {
+    KeyRange { start: start.into(), end: end.into() }
+}
+
+async fn commit(client: &Client, key: &'static str) -> client::Result<()> {
+    let mut txn = client.txn().begin().await?;
+    txn.put(key, "x").await?;
+    txn.commit().await.map(drop)
+}
+
+#[tokio::test]
+async fn client_is_limited_to_its_role_and_prefix() {
+    let authority = TestCa::new();
+    let extra_roles = "orders = \"write orders/\"\n";
+    let server = with_roles(&authority, extra_roles, |_| {}).await;
+    let client = async |name: &str, batch: Option<usize>| {
+        let files = authority.issue(name, Purpose::Client, today());
+        let security = Security::open(files).unwrap();
+        let options = Options { batch, ..Options::default() };
+        Client::with_security([server.ready().scheduler.unwrap().to_string()], options, security)
+            .await
+    };
+    let (writer, reader) =
+        (client("write", None).await.unwrap(), client("read", None).await.unwrap());
+    assert_reads_and_writes(&writer, "other/1").await;
+    assert_reads_and_writes(&writer, "orders/1").await;
+    assert!(reader.raw().get("orders/1").await.unwrap().is_some());
+    for batch in [None, Some(8)] {
+        let reader = client("read", batch).await.unwrap();
+        let error = reader.raw().put("orders/1", "x").await.unwrap_err();
+        assert_eq!(error.code(), Code::RoleMissing, "{error}");
+        assert_eq!(error.to_string(), "this needs the role write, and read has read");
+
+        let orders = client("orders", batch).await.unwrap();
+        assert_reads_and_writes(&orders, "orders/1").await;
+        let scan = orders.raw().scan(range("orders/", "orders0"), 10).await.unwrap();
+        assert_eq!(scan.len(), 1);
+        orders.export_raw(range("orders/", "orders0")).await.unwrap();
+        for denied in [
+            orders.raw().get("other/1").await.unwrap_err(),
+            orders.raw().put("other/1", "x").await.unwrap_err(),
+            orders.raw().scan(range("orders/", ""), 10).await.unwrap_err(),
+            orders.txn().begin().await.unwrap().get("other/1").await.unwrap_err(),
+            orders.export_raw(range("other/", "other0")).await.unwrap_err(),
+            commit(&orders, "other/1").await.unwrap_err(),
+        ] {
+            let why = "orders may touch only keys that begin with orders/";
+            assert_eq!((denied.to_string().as_str(), denied.code()), (why, Code::RoleMissing));
+        }
+    }
+    let error = client("stranger", None).await.unwrap_err();
+    assert_eq!(error.code(), Code::RoleMissing, "{error}");
+
+    // Revoking a role takes effect without reconnecting.
+    let file = authority.dir().join("roles.toml");
+    let roles = std::fs::read_to_string(&file).unwrap().replace("write = \"write\"\n", "");
+    std::fs::write(&file, roles).unwrap();
+    let lost = async { while writer.raw().put("a", "b").await.is_ok() {} };
+    tokio::time::timeout(TIMEOUT, lost).await.expect("roles file should be reloaded");
+}
+
+#[tokio::test]
+async fn resolve_lock_without_keys_stays_within_callers_prefix() {
+    let authority = TestCa::new();
+    let server = with_roles(&authority, "orders = \"write orders/\"\n", |_| {}).await;
+    let security = |name| {
+        let files = authority.issue(name, Purpose::Client, today());
+        Security::open(files).unwrap()
+    };
+    let scheduler = server.ready().scheduler.unwrap().to_string();
+    let client =
+        Client::with_security([scheduler], Options::default(), security("write")).await.unwrap();
+    assert_reads_and_writes(&client, "orders/1").await;
+
+    let keys = [&b"x\0\0\0orders/t"[..], b"x\0\0\0other/t"];
+    let from = KeyRange { start: key::encode(keys[0]), end: Bytes::new() };
+    let Region { id, epoch, peers, .. } = client.regions(from, 1).await.unwrap().remove(0).region;
+    let RegionEpoch { conf_ver, version } = epoch;
+    let (peer_id, store_id) = (peers[0].id.0, peers[0].store_id.0);
+    let context = Some(Context {
+        api_version: ApiVersion::V2.into(),
+        region_id: id.0,
+        region_epoch: Some(metapb::RegionEpoch { conf_ver, version }),
+        peer: Some(metapb::Peer { id: peer_id, store_id, ..Default::default() }),
+        ..Default::default()
+    });
+    let store = async |name| {
+        let endpoint =
+            Dialer::to(&server.ready().store_addresses[0], TIMEOUT, &security(name)).unwrap();
+        TikvClient::new(endpoint.connect().await.unwrap())
+    };
+    let (mut all, mut orders) = (store("write").await, store("orders").await);
+    let mutation = |key: &[u8]| Mutation { key: key.to_vec().into(), ..Mutation::default() };
+    let prewrite = PrewriteRequest {
+        context: context.clone(),
+        mutations: keys.map(mutation).into(),
+        primary_lock: keys[0].into(),
+        start_version: 10,
+        lock_ttl: 60_000,
+        ..Default::default()
+    };
+    assert_eq!(all.kv_prewrite(prewrite).await.unwrap().into_inner().errors, []);
+
+    let resolve =
+        ResolveLockRequest { context: context.clone(), start_version: 10, ..Default::default() };
+    assert_eq!(orders.kv_resolve_lock(resolve).await.unwrap().into_inner().error, None);
+    let scan = ScanLockRequest { context, max_version: 20, limit: 10, ..Default::default() };
+    let left = all.kv_scan_lock(scan).await.unwrap().into_inner().locks;
+    assert_eq!(left.iter().map(|lock| &lock.key[..]).collect::<Vec<_>>(), [keys[1]]);
+}
+
+#[tokio::test]
+async fn forwarded_call_is_authorized_as_original_sender() {
+    let authority = TestCa::new();
+    let extra_roles = "orders = \"write orders/\"\n";
+    let server = with_roles(&authority, extra_roles, |config| config.node.stores = 2).await;
+    let stores = server.ready().store_addresses;
+    // For `BatchCommands`, the required role depends on the commands in the message instead of on
+    // the method.
+    let put = async |name: &str, key: &'static [u8], on_behalf_of: Option<&'static str>| {
+        let files = authority.issue(name, Purpose::Client, today());
+        let security = Security::open(files).unwrap();
+        let endpoint = Dialer::to(&stores[1], TIMEOUT, &security).unwrap();
+        let put = RawPutRequest { key: key.into(), value: "v".into(), ..Default::default() };
+        let batch = BatchCommandsRequest {
+            request_ids: vec![1],
+            requests: vec![BatchedRequest { cmd: Some(Command::RawPut(put)) }],
+            ..Default::default()
+        };
+        let mut request = Request::new(tokio_stream::iter([batch]));
+        request.metadata_mut().insert("tikv-forwarded-host", stores[0].parse().unwrap());
+        if let Some(sender) = on_behalf_of {
+            request.metadata_mut().insert("tinykv-sender", sender.parse().unwrap());
+        }
+        let mut store = TikvClient::new(endpoint.connect().await.unwrap());
+        let mut responses = store.batch_commands(request).await?.into_inner();
+        Ok::<_, Status>(responses.message().await?.is_some())
+    };
+    let (orders, other) = (&b"r\0\0\0orders/1"[..], &b"r\0\0\0other/1"[..]);
+    assert!(put("write", other, None).await.unwrap());
+    assert!(put("orders", orders, None).await.unwrap());
+    for (denied, why) in [
+        (put("read", other, None).await, "this needs the role write, and read has read"),
+        (put("orders", other, None).await, "orders may touch only keys that begin with orders/"),
+        (
+            put("read", other, Some("tls:write")).await,
+            "this needs the role peer, and read has read",
+        ),
+    ] {
+        let denied = denied.unwrap_err();
+        assert_eq!(denied.message(), format!("{why} [TK2013]"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scheduler_forwarding_uses_tls_and_callers_role() {
+    let authority = TestCa::new();
+    let server = with_roles(&authority, "", |config| config.node.schedulers = 3).await;
+    let schedulers = server.ready().schedulers;
+    assert_eq!(schedulers.len(), 3);
+    for (role, status) in [("read", 403), ("admin", 200)] {
+        let security = Security::open(authority.issue(role, Purpose::Client, today())).unwrap();
+        for scheduler in &schedulers {
+            let ask = async |request_line: &str, body: &str| {
+                send(&security, &scheduler.to_string(), request_line, body, TIMEOUT).await.unwrap()
+            };
+            let members = ask("GET /pd/api/v1/members", "").await.body;
+            assert!(members.contains("https://") && !members.contains("http://"), "{members}");
+            assert_eq!(ask("GET /pd/api/v1/stores", "").await.status, 200);
+            let change = r#"{"max-replicas": 5}"#;
+            let changed = ask("POST /pd/api/v1/config/replicate", change).await;
+            assert_eq!(changed.status, status, "{role}: {}", changed.body);
+        }
+    }
+}

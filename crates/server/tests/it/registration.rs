@@ -1,0 +1,197 @@
+//! Tests of store registration with copied data directories, lost disks and unreachable addresses.
+
+use std::{net::SocketAddr, path::Path, time::Duration};
+
+use serde_json::{Value, json};
+use server::{Config, Roles, Server, StartError, config::EngineKind};
+use tokio::{net::TcpSocket, time::timeout};
+use types::Code;
+
+use crate::{common::http, placement::scheduler};
+
+/// A test that waits longer than this is considered hung.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Starts a store with its data in `dir`.
+async fn store(
+    scheduler: &Server,
+    dir: &Path,
+    change: impl FnOnce(&mut Config),
+) -> Result<Server, StartError> {
+    let mut config = Config::default();
+    config.scheduler.endpoints = vec![scheduler.ready().scheduler.unwrap().to_string()];
+    config.server.addr = "127.0.0.1:0".to_owned();
+    config.server.status_addr = String::new();
+    config.node.data_dir = dir.to_owned();
+    change(&mut config);
+    loop {
+        let started = Server::start(config.clone(), Roles { scheduler: false, store: true }).await;
+        match started {
+            // A report that was in flight when the previous store stopped can briefly keep its
+            // engine open.
+            Err(error) if error.code() == Code::DataDirLocked => tokio::task::yield_now().await,
+            started => return started,
+        }
+    }
+}
+
+async fn stop(server: Server) {
+    server.shutdown(TIMEOUT).await;
+}
+
+fn copy(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let (from, to) = (entry.as_ref().unwrap().path(), to.join(entry.unwrap().file_name()));
+        if from.is_dir() {
+            copy(&from, &to);
+        } else {
+            std::fs::copy(&from, &to).unwrap();
+        }
+    }
+}
+
+async fn get(scheduler: &Server, path: &str) -> Value {
+    let (status, body) = http(scheduler.ready().scheduler, "GET", path, "").await;
+    assert_eq!(status, 200, "{path}: {body}");
+    serde_json::from_str(&body).unwrap()
+}
+
+#[tokio::test]
+async fn rejects_copied_data_dir_whether_or_not_original_runs() {
+    let scheduler = scheduler(|_| {}).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (original, copied) = (dir.path().join("original"), dir.path().join("copied"));
+    stop(store(&scheduler, &original, |_| {}).await.unwrap()).await;
+    copy(&original, &copied);
+
+    let running = store(&scheduler, &original, |_| {}).await.unwrap();
+    let address = running.ready().store_addresses[0].clone();
+    let rejected = store(&scheduler, &copied, |_| {}).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::OutdatedData);
+    assert!(rejected.to_string().contains(&format!("runs at {address}")), "{rejected}");
+    assert_eq!(
+        get(&scheduler, "/pd/api/v1/stores").await["stores"][0]["store"]["address"],
+        json!(address)
+    );
+
+    stop(running).await;
+    let rejected = store(&scheduler, &copied, |_| {}).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::OutdatedData);
+    assert!(rejected.to_string().contains("went back in time"), "{rejected}");
+    stop(store(&scheduler, &original, |_| {}).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn store_with_new_disk_replaces_old_store_immediately() {
+    let scheduler = scheduler(|_| {}).await;
+    let dir = tempfile::tempdir().unwrap();
+    let at = |addr: SocketAddr| move |config: &mut Config| config.server.addr = addr.to_string();
+    // Avoid 127.0.0.1, where a released port can be taken by another process immediately.
+    let free = "127.77.0.3:0".parse().unwrap();
+    let first = store(&scheduler, &dir.path().join("first"), at(free)).await.unwrap();
+    let addr = first.ready().store().unwrap();
+    stop(first).await;
+    let second = store(&scheduler, &dir.path().join("second"), at(addr)).await.unwrap();
+    let stores = get(&scheduler, "/pd/api/v1/stores").await;
+    let mut states: Vec<&str> = Vec::new();
+    for store in stores["stores"].as_array().unwrap() {
+        assert_eq!(store["store"]["address"], json!(addr.to_string()));
+        states.push(store["store"]["state_name"].as_str().unwrap());
+    }
+    assert_eq!(
+        states[0], "Offline",
+        "the old store should be decommissioned immediately: {stores}"
+    );
+    assert_eq!(states.len(), 2);
+    stop(second).await;
+}
+
+#[tokio::test]
+async fn unreachable_store_is_rejected_with_advertise_addr_hint() {
+    let scheduler = scheduler(|_| {}).await;
+    let dir = tempfile::tempdir().unwrap();
+    // Bind without listening, so that the port is reserved and connections to it fail.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    let wrong = |config: &mut Config| config.server.advertise_addr = address.clone();
+    let rejected = store(&scheduler, dir.path(), wrong).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::StoreNotReached);
+    assert!(rejected.to_string().contains(&address), "{rejected}");
+    assert!(rejected.remedy().contains("server.advertise-addr"), "{}", rejected.remedy());
+    stop(store(&scheduler, dir.path(), |_| {}).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn feature_level_can_be_read_and_raised_over_http() {
+    const PATH: &str = "/pd/api/v1/feature-level";
+    let scheduler = scheduler(|_| {}).await;
+    // Register the stores through PD's API, as the first release does.
+    drop(crate::placement::bootstrap_three_stores(&scheduler).await);
+    let levels = get(&scheduler, PATH).await;
+    assert_eq!((&levels["level"], &levels["newest"]), (&json!(1), &json!(3)));
+    assert_eq!(levels["stores"][0]["knows"], 1);
+    let raise = async |body| http(scheduler.ready().scheduler, "POST", PATH, body).await;
+    let (status, why) = raise("").await;
+    assert!(status == 409 && why.contains("store 1 (127.0.0.1:20001), store 2"), "{status} {why}");
+    assert_eq!(raise("{\"level\": 1}").await.0, 200, "raising to the current level should succeed");
+    assert_eq!(raise("{\"level\": 99}").await.0, 400);
+    assert_eq!(raise("{}").await.0, 400);
+}
+
+#[tokio::test]
+async fn first_of_two_identical_data_dirs_wins() {
+    let scheduler = scheduler(|_| {}).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (original, copied) = (dir.path().join("original"), dir.path().join("copied"));
+    let fast_heartbeats = |config: &mut Config| {
+        config.raftstore.pd_store_heartbeat_tick_interval = Duration::from_millis(10);
+    };
+    stop(store(&scheduler, &original, fast_heartbeats).await.unwrap()).await;
+    copy(&original, &copied);
+    // The copy starts first. It is accepted because it is up to date and the original is not
+    // running.
+    let first = store(&scheduler, &copied, fast_heartbeats).await.unwrap();
+    let rejected = store(&scheduler, &original, fast_heartbeats).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::OutdatedData);
+    assert!(
+        timeout(Duration::ZERO, first.stopped()).await.is_err(),
+        "the store that started first should keep running"
+    );
+    stop(first).await;
+}
+
+#[tokio::test]
+async fn stores_reregister_with_restored_scheduler() {
+    let dir = tempfile::tempdir().unwrap();
+    let (newer, older) = (dir.path().join("newer"), dir.path().join("older"));
+    let on = |addr: String, dir: &Path| {
+        let dir = dir.to_owned();
+        scheduler(move |config| {
+            config.scheduler.addr = addr;
+            config.storage.engine = EngineKind::Fjall;
+            config.node.data_dir = dir;
+        })
+    };
+    let fast_heartbeats = |config: &mut Config| {
+        config.raftstore.pd_store_heartbeat_tick_interval = Duration::from_millis(10);
+    };
+    let running = on("127.77.0.2:0".to_owned(), &newer).await;
+    let addr = running.ready().scheduler.unwrap().to_string();
+    let first = store(&running, &dir.path().join("first"), fast_heartbeats).await.unwrap();
+    copy(&newer, &older);
+    let second = store(&running, &dir.path().join("second"), fast_heartbeats).await.unwrap();
+    stop(running).await;
+
+    let restored = on(addr, &older).await;
+    let both_known = async {
+        while get(&restored, "/pd/api/v1/stores").await["count"] != 2 {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(TIMEOUT, both_known).await.expect("the second store should register again");
+    for server in [second, first, restored] {
+        stop(server).await;
+    }
+}

@@ -1,0 +1,126 @@
+//! Tests the snapshots and timestamps of transactional reads.
+
+use std::{
+    future::ready,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use engine::MemoryEngine;
+use runtime::Rng;
+use storage::{GcPass, ReadTarget, StorageOptions, TimestampFuture, TimestampOracle, TxnView};
+use txn::{
+    KeyError, Read,
+    commands::{Commit, Mutation, Prewrite},
+};
+use types::{ApiMode, Bytes, KeyRange, RegionId, RequestContext, TimeStamp};
+
+use crate::support::{Store, bytes};
+
+/// A store with helpers for writing versions of a single key.
+struct Versions {
+    store: Store,
+    key: Bytes,
+    ctx: RequestContext,
+}
+
+impl Versions {
+    fn prewrite(&self, start_ts: u64, value: &str) {
+        let (key, value) = (self.key.clone(), bytes(value));
+        let mutations = vec![Mutation { key, value, ..Mutation::default() }];
+        let (start_ts, primary) = (TimeStamp(start_ts), self.key.clone());
+        let prewrite =
+            Prewrite { mutations, primary, start_ts, lock_ttl: 1000, ..Prewrite::default() };
+        self.store
+            .release_and_wait(self.store.storage.txn_write(&self.ctx, prewrite))
+            .unwrap()
+            .unwrap();
+    }
+
+    fn commit(&self, start_ts: u64, commit_ts: u64) {
+        let (keys, start_ts) = (vec![self.key.clone()], TimeStamp(start_ts));
+        let commit =
+            Commit { keys, start_ts, commit_ts: TimeStamp(commit_ts), ..Commit::default() };
+        self.store
+            .release_and_wait(self.store.storage.txn_write(&self.ctx, commit))
+            .unwrap()
+            .unwrap();
+    }
+
+    fn read(&self, view: &TxnView, version: u64) -> Result<Option<Bytes>, KeyError> {
+        let at = Read::at(TimeStamp(version));
+        view.read(&at, |at, snapshot, _| at.get(snapshot, &self.key)).unwrap()
+    }
+}
+
+#[test]
+fn read_is_repeatable_on_a_newer_snapshot() {
+    let store = Store::new(ApiMode::V2);
+    let (key, ctx) = (bytes("x\0\0\0k"), store.context(b"x\0\0\0k"));
+    let versions = Versions { store, key, ctx };
+    let storage = &versions.store.storage;
+    versions.prewrite(10, "old");
+    versions.commit(10, 11);
+
+    let (at, keys) = (Read::at(TimeStamp(20)), [versions.key.clone()]);
+    let view =
+        versions.store.release_and_wait(storage.txn_view(&ctx, ReadTarget::Keys(&keys), &at));
+    let first = view.unwrap().unwrap();
+    assert!(first.is_leased());
+    versions.prewrite(30, "new");
+    versions.commit(30, 31);
+    let later = storage.txn_view_again(&ctx, TimeStamp(20)).unwrap().unwrap();
+    let value = |value| Ok(Some(bytes(value)));
+    assert_eq!(
+        (versions.read(&first, 20), versions.read(&later, 20)),
+        (value("old"), value("old"))
+    );
+    assert_eq!(
+        (versions.read(&first, 40), versions.read(&later, 40)),
+        (value("old"), value("new"))
+    );
+
+    let mut collection = GcPass::new(storage, TimeStamp(35));
+    while !collection.is_finished() {
+        versions.store.release_and_wait(collection.step(storage)).unwrap();
+    }
+    let below_safe_point = storage.txn_view_again(&ctx, TimeStamp(20)).unwrap();
+    assert!(below_safe_point.is_err(), "a read below the GC safe point should fail");
+    let other = RequestContext { region_id: RegionId(99), ..ctx };
+    assert!(
+        storage.txn_view_again(&other, TimeStamp(40)).is_err(),
+        "a read of an unknown region should fail"
+    );
+}
+
+/// A fake TSO that returns a fixed, settable timestamp.
+#[derive(Default)]
+struct FakeTso(AtomicU64);
+
+impl TimestampOracle for FakeTso {
+    fn timestamp(&self) -> TimestampFuture {
+        Box::pin(ready(Ok(TimeStamp(self.0.load(Ordering::Relaxed)))))
+    }
+}
+
+#[test]
+fn read_timestamp_after_clock_jump_survives_crash() {
+    let (engine, tso) = (MemoryEngine::with_journal(), Arc::<FakeTso>::default());
+    let options = || StorageOptions { timestamps: Some(tso.clone()), ..Default::default() };
+    let store = Store::with(ApiMode::V2, Arc::new(engine.clone()), options());
+    store.storage.record_seen(TimeStamp::compose(1_000_000, 0)).unwrap();
+    let ahead = TimeStamp::compose(2_200_000, 0);
+    tso.0.store(ahead.0, Ordering::Relaxed);
+    store
+        .release_and_wait(store.storage.txn_raise_max_ts(&KeyRange::all(), ahead))
+        .unwrap()
+        .unwrap();
+    let (disk, clock) = (store.disk.clone(), store.clock.clone());
+    let crashed = engine.crash(&mut Rng::new(1));
+    drop(store);
+    let after = Store::open(Arc::new(crashed), disk, clock, options());
+    let seen = after.storage.seen().unwrap();
+    assert!(ahead <= seen.timestamp && ahead < seen.timestamp_bound, "{seen:?}");
+}

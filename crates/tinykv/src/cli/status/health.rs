@@ -1,0 +1,335 @@
+//! Evaluates cluster health from the gathered facts: availability, problems and notes.
+//!
+//! A region is available if its leader and a majority of its voters are on available stores. A
+//! store is unavailable if its heartbeat is overdue or if this machine cannot reach it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use client::{RegionInfo, StoreInfo, StoreState, StoreStats};
+use types::{KeyMode, Peer, PeerRole, StoreId, limits::DISK_RESERVE_BYTES};
+
+use super::{
+    super::{
+        output::{self, count},
+        recover::{needed_stores, quorum_loss_advice},
+    },
+    Facts, Member, Regions, Status, Store,
+    machines::Machines,
+};
+
+/// A store is reported as low on disk space if the free fraction of its disk is below this value.
+const LOW_DISK: f64 = 0.05;
+
+/// The number of replicas and the number of leaders on each store.
+type StoreCounts = BTreeMap<StoreId, (usize, usize)>;
+
+impl Status {
+    /// Evaluates the health of the cluster described by `facts`.
+    pub(in super::super) fn new(facts: &Facts) -> Status {
+        // Cap the expected replica count at the number of stores, so that a single-store cluster is
+        // healthy.
+        let up = facts.stores.iter().map(|(store, _)| store);
+        let up = up.filter(|store| store.state == StoreState::Up);
+        let replicas = facts.replicas.min(up.clone().count());
+        let mut machines = Machines::of(up);
+        let (regions, counts) = count_regions(facts, replicas, &mut machines);
+
+        let mut problems: Vec<String> = facts
+            .stores
+            .iter()
+            .filter_map(|(info, stats)| store_problem(facts, info, stats))
+            .collect();
+        // If a region needs a lost store for its quorum, that store cannot be drained. Omit the
+        // scheduler's decommission advice for it, because it would not work.
+        let surviving = facts.surviving();
+        let needed = needed_stores(&facts.regions, &surviving);
+        let obstacles = facts.removal_blockers.iter().filter(|(store, _)| !needed.contains(store));
+        problems.extend(obstacles.map(|(_, why)| why.clone()));
+        problems.extend(facts.members.iter().filter_map(|member| {
+            let why = facts.unreachable_members.get(&member.id)?;
+            Some(format!("scheduler {} is unreachable: {why}", member.id))
+        }));
+        if !facts.members.iter().any(|member| member.is_leader) {
+            problems.push("the scheduler has no leader".to_owned());
+        }
+        if !facts.tso_available {
+            problems.push(
+                "the scheduler is not allocating timestamps yet, so transactions are blocked"
+                    .to_owned(),
+            );
+        }
+        if regions.leaderless > 0 {
+            problems.push(format!("{} without a leader", count(regions.leaderless, "region")));
+        }
+        // Use the surviving stores here. A store is not lost just because this machine cannot reach
+        // it.
+        problems.extend(quorum_loss_advice(&facts.regions, &surviving));
+        if regions.unknown_ranges > 0 {
+            let ranges = count(regions.unknown_ranges, "range");
+            problems
+                .push(format!("{ranges} of keys not covered by any region known to the scheduler"));
+        }
+        if regions.read_only > 0 {
+            let full = count(regions.read_only, "region");
+            problems.push(format!(
+                "{full} with a leader whose disk is full: only reads and deletes are accepted"
+            ));
+        }
+        if regions.under_replicated > 0 {
+            let few = count(regions.under_replicated, "region");
+            problems.push(format!("{few} with fewer than {}", count(replicas, "live replica")));
+        }
+        let mut notes = Vec::new();
+        match machines.count() < replicas {
+            true => notes.extend(machines.to_text()),
+            false => problems.extend(machines.to_text()),
+        }
+        report_learners(facts, &mut problems, &mut notes);
+        notes.extend(decommissioning(facts, &counts));
+        notes.extend(versions(facts));
+        notes.extend(plaintext_note(&facts.plaintext_ports));
+        let warnings = facts.tls.warnings(Duration::from_millis(facts.now_ms));
+        for warning in warnings.into_iter().chain(facts.tls.roles_warning()) {
+            if warning.is_critical { &mut problems } else { &mut notes }.push(warning.to_line());
+        }
+        match &facts.barriers {
+            Ok(barriers) if barriers.is_empty() => {}
+            Ok(_) => notes.push(
+                "a GC barrier retains old MVCC versions until it expires; if it is no longer \
+                 needed, remove it with `tinykv barriers remove NAME`"
+                    .to_owned(),
+            ),
+            Err(why) => notes.push(format!("cannot list the GC barriers: {why}")),
+        }
+        Status {
+            cluster_id: facts.cluster_id,
+            healthy: problems.is_empty(),
+            api_mode: facts.state.api_mode.name(),
+            key_mode: facts.state.key_mode.map(KeyMode::name),
+            schedulers: facts.members.iter().map(Member::new).collect(),
+            stores: facts
+                .stores
+                .iter()
+                .map(|(info, stats)| store(facts, info, stats, &counts))
+                .collect(),
+            regions,
+            problems,
+            notes,
+            gc_barriers: facts.barriers.clone().unwrap_or_default(),
+            certificates: facts.tls.listed(),
+            roles_enforced: facts.tls.enforce_roles(),
+        }
+    }
+}
+
+/// Reports scheduler members that do not vote.
+///
+/// The scheduler keeps an odd number of voters, so an even number of members leaves one learner as
+/// a spare. Any other learner awaits promotion. Until then the scheduler tolerates fewer failures
+/// than its member count suggests.
+fn report_learners(facts: &Facts, problems: &mut Vec<String>, notes: &mut Vec<String>) {
+    let members = facts.members.len();
+    match facts.learners[..] {
+        [] => {}
+        [spare] if members.is_multiple_of(2) => notes.push(format!(
+            "scheduler {spare} is a learner: it does not vote while the member count is even"
+        )),
+        _ => problems.extend(facts.learners.iter().map(|learner| {
+            format!("scheduler {learner} is still a learner and does not count towards the quorum")
+        })),
+    }
+}
+
+fn count_regions(
+    facts: &Facts,
+    replicas: usize,
+    machines: &mut Machines,
+) -> (Regions, StoreCounts) {
+    let available = facts.available_stores();
+    let is_full = |stats: &StoreStats| {
+        DISK_RESERVE_BYTES <= stats.capacity && stats.available < DISK_RESERVE_BYTES
+    };
+    let full = facts.stores.iter().filter(|(_, stats)| is_full(stats)).map(|(store, _)| store.id);
+    let full: BTreeSet<StoreId> = full.collect();
+    let mut regions = Regions { count: facts.regions.len(), ..Regions::default() };
+    let mut counts = StoreCounts::new();
+    // The end key of the previous region, for detecting gaps. `None` once a region with no upper
+    // bound has been seen.
+    let mut end_so_far = Some(&[][..]);
+    for info in &facts.regions {
+        let (_, live) = voters(info, &available);
+        regions.leaderless += usize::from(!has_leader(info, &available));
+        regions.unavailable += usize::from(!is_available(info, &available));
+        regions.read_only += usize::from(info.leader.is_some_and(|leader| full.contains(&leader)));
+        regions.under_replicated += usize::from(live < replicas);
+        regions.on_one_machine += usize::from(machines.check_region(info));
+        let (start, end) = (&info.region.range.start[..], &info.region.range.end[..]);
+        regions.unknown_ranges += usize::from(end_so_far.is_some_and(|known| known < start));
+        end_so_far = Some(end).filter(|end| !end.is_empty());
+        for peer in &info.region.peers {
+            counts.entry(peer.store_id).or_default().0 += 1;
+        }
+        if let Some(leader) = info.leader {
+            counts.entry(leader).or_default().1 += 1;
+        }
+    }
+    regions.unknown_ranges += usize::from(end_so_far.is_some());
+    (regions, counts)
+}
+
+fn store(facts: &Facts, info: &StoreInfo, stats: &StoreStats, counts: &StoreCounts) -> Store {
+    let (regions, leaders) = counts.get(&info.id).copied().unwrap_or_default();
+    Store {
+        id: info.id.0,
+        address: info.address.clone(),
+        state: store_state(facts, info, stats),
+        version: info.version.clone(),
+        program: facts.binaries.get(&info.id).cloned().unwrap_or_default(),
+        regions,
+        leaders,
+        capacity: stats.capacity,
+        available: stats.available,
+        used: stats.used,
+        memory_used: stats.memory_used,
+        memory_total: stats.memory_total,
+        last_heartbeat_ms: info.last_heartbeat_ms,
+    }
+}
+
+/// Returns the store's state, as shown in the STATE column and in JSON output.
+fn store_state(facts: &Facts, store: &StoreInfo, stats: &StoreStats) -> &'static str {
+    // Mark a store as down only if it is also disconnected or unreachable, because `down_after` may
+    // be shorter than the heartbeat interval.
+    let is_unavailable =
+        facts.is_disconnected(store) || facts.unreachable_stores.contains_key(&store.id);
+    match store.state {
+        StoreState::Offline => "leaving",
+        StoreState::Tombstone => "gone",
+        StoreState::Up => {
+            match facts.heartbeat_age_ms(store).map(Duration::from_millis).zip(facts.down_after) {
+                Some((heartbeat_age, down_after))
+                    if is_unavailable && down_after < heartbeat_age =>
+                {
+                    "down"
+                }
+                _ if facts.is_disconnected(store) => "silent",
+                _ if facts.unreachable_stores.contains_key(&store.id) => "unreached",
+                _ if stats.is_busy => "busy",
+                _ => "up",
+            }
+        }
+    }
+}
+
+fn store_problem(facts: &Facts, store: &StoreInfo, stats: &StoreStats) -> Option<String> {
+    let free = stats.available as f64 / stats.capacity.max(1) as f64;
+    let unreachable = facts.unreachable_stores.get(&store.id);
+    let problem = match store.state {
+        StoreState::Tombstone => return None,
+        _ if facts.is_disconnected(store) => {
+            let heartbeat_age =
+                Duration::from_millis(facts.heartbeat_age_ms(store).unwrap_or_default());
+            format!("no heartbeat for {}", output::duration(heartbeat_age))
+        }
+        _ if unreachable.is_some() => {
+            format!("unreachable at {}: {}", store.address, unreachable?)
+        }
+        _ if stats.is_busy => "overloaded".to_owned(),
+        _ if stats.capacity > 0 && free < LOW_DISK => {
+            format!("only {} of disk space left", output::bytes(stats.available))
+        }
+        _ => return None,
+    };
+    Some(format!("store {}: {problem}", store.id))
+}
+
+/// Returns a progress note for each store that is being decommissioned.
+fn decommissioning<'a>(
+    facts: &'a Facts,
+    counts: &'a StoreCounts,
+) -> impl Iterator<Item = String> + 'a {
+    let decommissioning =
+        facts.stores.iter().filter(|(store, _)| store.state == StoreState::Offline);
+    decommissioning.map(|(store, _)| {
+        let regions = counts.get(&store.id).map_or(0, |(regions, _)| *regions);
+        format!(
+            "store {} is being decommissioned: {} left to move",
+            store.id,
+            count(regions, "region")
+        )
+    })
+}
+
+/// Returns a note that lists the addresses that accept plaintext connections, if there are any.
+fn plaintext_note(open: &[String]) -> Option<String> {
+    const NAMED: usize = 3;
+    let (named, more) = open.split_at(open.len().min(NAMED));
+    let more = match more.len() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let verb = if open.len() == 1 { "accepts" } else { "accept" };
+    (!open.is_empty()).then(|| {
+        format!(
+            "{}{more} {verb} unauthenticated plaintext connections: see `tinykv cert --help` to \
+             secure {} with TLS",
+            named.join(", "),
+            if open.len() == 1 { "it" } else { "them" },
+        )
+    })
+}
+
+/// Returns notes about an unfinished upgrade: mixed store versions, or a feature level that can be
+/// raised.
+fn versions(facts: &Facts) -> Vec<String> {
+    let mut programs = BTreeMap::<&str, Vec<String>>::new();
+    for (store, _) in facts.stores.iter().filter(|(store, _)| store.state == StoreState::Up) {
+        let program = facts.binaries.get(&store.id).filter(|program| !program.is_empty());
+        let version = program.unwrap_or(&store.version);
+        programs.entry(version).or_default().push(store.id.to_string());
+    }
+    let mut notes = Vec::new();
+    if 1 < programs.len() {
+        let each = programs.iter().map(|(version, stores)| {
+            format!(
+                "{version} on {} {}",
+                if stores.len() == 1 { "store" } else { "stores" },
+                stores.join(", ")
+            )
+        });
+        notes.push(format!("mixed versions: {}", each.collect::<Vec<_>>().join("; ")));
+    }
+    if let Some(levels) = &facts.levels
+        && levels.cluster < levels.newest
+        && levels.stores.iter().all(|store| levels.newest <= store.knows)
+    {
+        notes.push(
+            "all nodes are upgraded: run `tinykv level raise` to finalize the upgrade".to_owned(),
+        );
+    }
+    notes
+}
+
+/// Returns whether the region can serve reads and writes, i.e. whether its leader and a majority of
+/// its voters are on available stores.
+pub(in super::super) fn is_available(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
+    let (all, live) = voters(info, available);
+    has_leader(info, available) && all < 2 * live
+}
+
+fn has_leader(info: &RegionInfo, available: &BTreeSet<StoreId>) -> bool {
+    info.leader.is_some_and(|leader| available.contains(&leader))
+}
+
+/// Returns the region's total number of voters and its number of live voters. A voter is live if
+/// its store is available and the leader does not report it as down.
+fn voters(info: &RegionInfo, available: &BTreeSet<StoreId>) -> (usize, usize) {
+    let is_live = |peer: &Peer| {
+        available.contains(&peer.store_id) && !info.down.iter().any(|down| down.id == peer.id)
+    };
+    let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
+    voters.fold((0, 0), |(all, live), peer| (all + 1, live + usize::from(is_live(peer))))
+}

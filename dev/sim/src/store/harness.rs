@@ -1,0 +1,192 @@
+//! The shared state outside the machines: the checker, pending client responses and cluster-wide
+//! bookkeeping.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use raftstore::store::Token;
+use runtime::Rng;
+use scheduler::{Error, JoinRequest};
+use types::{Bytes, KeyRange, Region, RegionError, StoreId, TimeStamp};
+
+use super::{
+    invariants::Checker,
+    machine::{Disks, WriteResult},
+    members::Members,
+    options::Options,
+    registration::Registrant,
+    txn::{SharedHistory, TxnPort},
+};
+use crate::{
+    rng::{Seed, index},
+    world::{MachineId, Time},
+};
+
+/// The outcome of a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// A write was applied. Holds the previous value.
+    Written(WriteResult),
+    /// An admin request was applied or started.
+    Done(Vec<Region>),
+    /// A read returned these key-value pairs.
+    Read(Vec<(Bytes, Bytes)>),
+    /// The request was rejected, or its outcome is unknown.
+    Error(RegionError),
+    /// The request never reached a store.
+    Undelivered,
+}
+
+/// The state that the scenario shares with all processes.
+pub(super) struct Harness {
+    pub(super) options: Options,
+    /// The id of the store on each machine. The scheduler machines follow the store machines.
+    pub(super) stores: Vec<StoreId>,
+    /// The machine of the most recent scheduler leader.
+    leading: MachineId,
+    /// The members on the scheduler machines.
+    pub(super) members: Members,
+    /// Picks the scheduler member that a client contacts.
+    clients: Rng,
+    /// `waiting` holds the pending registration request of each machine. `joined` holds the
+    /// scheduler's responses.
+    pub(super) waiting: BTreeMap<MachineId, JoinRequest>,
+    pub(super) joined: Vec<(Registrant, Result<(), Error>)>,
+    /// Stores that have reported their highest seen ids and timestamps to the current scheduler
+    /// leader.
+    pub(super) reported_seen: BTreeSet<StoreId>,
+    /// Whether the scheduler's disk was rolled back and some store has yet to report what it has
+    /// seen. No timestamps are requested in this state. If the clock had also been set back and no
+    /// store reported for ten seconds, the scheduler would issue duplicates.
+    pub(super) is_rolled_back: bool,
+    /// The time at which the scheduler last recovered from a rollback.
+    pub(super) recovered_at: Time,
+    /// For each store, when it requested the timestamp that it persisted last, and that timestamp.
+    pub(super) recorded: BTreeMap<StoreId, (Time, TimeStamp)>,
+    /// A saved copy of the scheduler's disk, and when it was made.
+    pub(super) old_disk: Option<(Time, Disks)>,
+    pub(super) checker: Checker,
+    /// Decides when a store handles several messages in one batch. `None` disables batching.
+    pub(super) batching: Option<Rng>,
+    /// Responses that the clients have not processed yet.
+    responses: Vec<(Token, Outcome)>,
+    /// The key range of each pending read.
+    pub(super) read_ranges: BTreeMap<Token, KeyRange>,
+    /// The queue of requests from async tasks.
+    pub(super) port: TxnPort,
+    /// The history of committed transactions.
+    pub(super) history: SharedHistory,
+    /// The highest GC safe point that any caller has observed.
+    pub(super) safe_point: TimeStamp,
+    last_token: u64,
+    /// Whether the scheduler's operator steps are delivered.
+    pub(super) executes_operators: bool,
+    /// Whether fault injection has ended.
+    pub(super) faults_ended: bool,
+    /// The time at which the last admin request was sent.
+    pub(super) last_admin_request: u64,
+}
+
+impl Harness {
+    pub(super) fn new(root: Seed, options: &Options, stores: usize) -> Harness {
+        Harness {
+            options: options.clone(),
+            stores: (1..=stores as u64).map(StoreId).collect(),
+            leading: stores,
+            members: Members::first(stores..stores + options.schedulers),
+            clients: root.stream("whom clients ask"),
+            waiting: BTreeMap::new(),
+            joined: Vec::new(),
+            reported_seen: BTreeSet::new(),
+            is_rolled_back: false,
+            recovered_at: 0,
+            recorded: BTreeMap::new(),
+            old_disk: None,
+            checker: Checker::default(),
+            batching: Some(root.stream("mail")).filter(|rng| rng.clone().chance(0.3)),
+            responses: Vec::new(),
+            read_ranges: BTreeMap::new(),
+            port: TxnPort::new(),
+            history: SharedHistory::default(),
+            safe_point: TimeStamp::ZERO,
+            last_token: 0,
+            executes_operators: options.executes_operators,
+            faults_ended: false,
+            last_admin_request: 0,
+        }
+    }
+
+    /// Returns the machine that hosts `store`, or `None` if the store's disk was wiped.
+    pub(super) fn machine_of(&self, store: StoreId) -> Option<MachineId> {
+        self.stores.iter().position(|known| *known == store)
+    }
+
+    /// Records that `store` has reported its highest seen ids and timestamps to `scheduler`.
+    pub(super) fn on_seen_reported(&mut self, store: StoreId, scheduler: MachineId, now: Time) {
+        if scheduler != self.leading {
+            return;
+        }
+        self.reported_seen.insert(store);
+        if self.is_rolled_back && self.stores.iter().all(|store| self.reported_seen.contains(store))
+        {
+            (self.is_rolled_back, self.recovered_at) = (false, now);
+        }
+    }
+
+    /// Returns the scheduler machines.
+    pub(super) fn schedulers(&self) -> Range<MachineId> {
+        self.stores.len()..self.stores.len() + self.options.schedulers
+    }
+
+    /// Returns true if the scheduler has more than one member.
+    pub(super) fn has_group(&self) -> bool {
+        1 < self.options.schedulers
+    }
+
+    /// Returns the machine of the current or most recent scheduler leader.
+    pub(super) fn scheduler(&self) -> MachineId {
+        self.leading
+    }
+
+    /// Picks the scheduler machine that a client contacts, which is usually the leader.
+    pub(super) fn some_scheduler(&mut self) -> MachineId {
+        match self.has_group() && self.clients.chance(0.3) {
+            true => self.stores.len() + index(&mut self.clients, self.options.schedulers),
+            false => self.leading,
+        }
+    }
+
+    /// Records that the scheduler member on `machine` has become the leader.
+    pub(super) fn set_scheduler_leader(&mut self, machine: MachineId) {
+        self.leading = machine;
+        self.reported_seen.clear();
+        self.checker.on_scheduler_elected();
+    }
+
+    /// Checks a safe point returned by the scheduler. `known` was the highest observed safe point
+    /// when the request was sent.
+    pub(super) fn on_safe_point(&mut self, safe_point: TimeStamp, known: TimeStamp) {
+        if safe_point < known && self.has_group() {
+            let details = format!("{safe_point} after {known}");
+            self.checker.fail("safe point is monotonic", details);
+        }
+        self.safe_point = self.safe_point.max(safe_point);
+    }
+
+    /// Allocates a unique request token.
+    pub(super) fn token(&mut self) -> Token {
+        self.last_token += 1;
+        Token(self.last_token)
+    }
+
+    pub(super) fn respond(&mut self, token: Token, outcome: Outcome) {
+        self.read_ranges.remove(&token);
+        self.responses.push((token, outcome));
+    }
+
+    pub(super) fn take_responses(&mut self) -> Vec<(Token, Outcome)> {
+        std::mem::take(&mut self.responses)
+    }
+}

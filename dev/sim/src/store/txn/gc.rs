@@ -1,0 +1,87 @@
+//! Continuous MVCC garbage collection. One client advances the safe point, and each store removes
+//! obsolete versions from its regions.
+
+use std::rc::Rc;
+
+use client::{Direction, txn::Command, txn::read};
+use storage::{GcPass, Storage};
+use types::{KeyRange, TimeStamp, timestamp::LOGICAL_BITS};
+
+use super::{Effect, TxnPort, client::Client, port};
+use crate::world::Time;
+
+/// GC settings.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::store) struct GcOptions {
+    /// The interval in microseconds at which the safe point is advanced and at which stores poll
+    /// for it.
+    pub(in crate::store) every: Time,
+    /// The GC lifetime in milliseconds, which also limits the duration of a transaction. It must
+    /// exceed the time that a client spends checking the outcome of a commit. Otherwise the commit
+    /// record could be collected first, and the client would conclude that the transaction was
+    /// rolled back.
+    pub(in crate::store) lifetime_ms: u64,
+}
+
+/// Advances the safe point periodically.
+///
+/// Before the safe point moves, all locks of transactions that may commit below it must be
+/// resolved, because GC may then remove the primary's commit record that decides their outcome. A
+/// full scan at the new safe point achieves this. It waits for transactions that are committing,
+/// and any transaction whose lock it bypasses will commit at a later timestamp.
+pub(super) async fn advance_safe_point(client: Rc<Client>, options: GcOptions) {
+    loop {
+        client.sleep(options.every).await;
+        let now = client.timestamp_with_retry().await;
+        let safe_point = TimeStamp(now.0.saturating_sub(options.lifetime_ms << LOGICAL_BITS));
+        let everything = Command::Scan {
+            range: KeyRange::new("k", "l"),
+            limit: usize::MAX,
+            keys_only: true,
+            direction: Direction::Forward,
+            at: read::at(safe_point),
+        };
+        if client.read(everything).await.is_ok() {
+            client.safe_point(safe_point).await;
+        }
+    }
+}
+
+/// Makes a store periodically persist the latest issued timestamp, like the server's background
+/// task.
+pub(in crate::store) async fn record_seen(storage: Storage, port: TxnPort, every: Time) {
+    let store = storage.ident().store_id;
+    loop {
+        let requested_at = port.now();
+        if storage.has_transactions()
+            && let Some(ts) = storage.ts_to_resolve().await
+        {
+            storage.record_seen(ts).expect("memory engine write should succeed");
+            port.emit(Effect::Recorded(store, (requested_at, ts)));
+        }
+        port.sleep(every).await;
+    }
+}
+
+/// Runs GC on a store whenever the safe point advances, like the server's background task.
+pub(in crate::store) async fn collect(storage: Storage, port: TxnPort, options: GcOptions) {
+    let mut done = TimeStamp::ZERO;
+    loop {
+        port.sleep(options.every).await;
+        let (reply, response) = port::oneshot();
+        port.emit(Effect::SafePoint(TimeStamp::ZERO, reply));
+        let Some(safe_point) = response.await else { continue };
+        if safe_point <= done {
+            continue;
+        }
+        let mut pass = GcPass::new(&storage, safe_point);
+        while !pass.is_finished() {
+            if pass.step(&storage).await.is_err() {
+                break;
+            }
+        }
+        if pass.is_finished() {
+            done = safe_point;
+        }
+    }
+}

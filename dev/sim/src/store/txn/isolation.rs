@@ -1,0 +1,229 @@
+//! Checks that transactions were atomic and ran under snapshot isolation.
+//!
+//! At the end of a run, the outcome and commit timestamp of every transaction are known from the
+//! applied writes and the remaining locks. A remaining lock is decided by its primary or, with
+//! async commit, by all of the transaction's keys. Each transaction is then checked against that
+//! history. The outcome reported to its client must be correct, each read must match the state at
+//! its timestamp, and no other transaction may have written the same keys concurrently.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound::{Excluded, Unbounded},
+};
+
+use check::history::{Action, Seen};
+use txn::{Lock, WriteKind};
+use types::{Bytes, Cf, TimeStamp};
+
+use super::{
+    history::{History, SharedHistory, Version},
+    session::{End, Record, Recorder},
+    workload::{Keys, bank, lists, number, write_skew},
+};
+use crate::{
+    checker::{Verdict, Violation},
+    store::invariants::Pairs,
+};
+
+/// Checks all transactions. `stored` is the final content of all regions. GC may have removed any
+/// versions from it that are not visible at or above `safe_point`.
+pub(super) fn check_all(
+    history: &SharedHistory,
+    (stored, safe_point): (&Pairs, TimeStamp),
+    recorder: &mut Recorder,
+    keys: &Keys,
+) -> Verdict {
+    let mut history = history.lock();
+    history.verdict()?;
+    check_gc(&history, stored, safe_point)?;
+    resolve_locks(&mut history, stored)?;
+    {
+        let judge = TxnChecker::new(&history, &recorder.records);
+        recorder.records.iter().try_for_each(|record| judge.check_txn(record))?;
+        judge.check_lost_updates()?;
+    }
+    bank::check(&history, keys)?;
+    read_all(&history, recorder, keys);
+    recorder.lists.check()?;
+    recorder.registers.iter().try_for_each(check::history::History::check)?;
+    write_skew::check(&history, keys)
+}
+
+/// Appends a final read of every list and register to the recorded histories.
+fn read_all(history: &History, recorder: &mut Recorder, keys: &Keys) {
+    let moment = recorder.next_time();
+    let reader = recorder.lists.begin(moment);
+    for (number, key) in keys.lists.iter().enumerate() {
+        let list = history.at(key, TimeStamp::MAX).map(lists::elements).unwrap_or_default();
+        recorder.lists.read(reader, number as u64, list);
+    }
+    let moment = recorder.next_time();
+    recorder.lists.committed(reader, moment);
+    for (at, key) in keys.registers.iter().enumerate() {
+        let (begin, end) = (recorder.next_time(), recorder.next_time());
+        let read = recorder.registers[at].begin(Action::Read, begin);
+        let seen = Seen::Was(history.at(key, TimeStamp::MAX).map(number));
+        recorder.registers[at].completed(read, end, seen);
+    }
+}
+
+/// Checks that the stores still have every version that is visible at or above the safe point.
+fn check_gc(history: &History, stored: &Pairs, safe_point: TimeStamp) -> Verdict {
+    let in_family = |cf: Cf| {
+        stored.iter().filter(move |pair| pair.0 == cf).map(|(_, at, _)| at).collect::<BTreeSet<_>>()
+    };
+    let (writes, values) = (in_family(Cf::Write), in_family(Cf::Default));
+    for (key, versions) in &history.versions {
+        let key = txn::Key::new(key.clone());
+        let old = versions.range(..=safe_point).rev();
+        let newest = old.filter(|(_, version)| version.kind != WriteKind::Lock).take(1);
+        let newest = newest.filter(|(_, version)| version.kind == WriteKind::Put);
+        let recent = versions.range((Excluded(safe_point), Unbounded));
+        for (commit_ts, version) in recent.chain(newest) {
+            let has_write = writes.contains(&key.at(*commit_ts));
+            let has_value = !version.has_long_value() || values.contains(&key.at(version.start_ts));
+            if !has_write || !has_value {
+                let details = format!(
+                    "version of {:?} committed at {commit_ts} is missing with safe point \
+                     {safe_point}: {version:?}",
+                    key.user()
+                );
+                return Err(Violation::new("GC keeps visible versions", details));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Adds the remaining locks of committed transactions to the history as versions.
+fn resolve_locks(history: &mut History, stored: &Pairs) -> Verdict {
+    let mut locks = BTreeMap::new();
+    for (_, at, value) in stored.iter().filter(|(cf, ..)| *cf == Cf::Lock) {
+        let corrupt = || Violation::new("MVCC records are decodable", format!("lock {at:?}"));
+        let key = types::key::decode_exact(at).ok_or_else(corrupt)?;
+        locks.insert(Bytes::from(key), Lock::decode(value).map_err(|_| corrupt())?);
+    }
+    let mut decided = Vec::new();
+    for (key, lock) in &locks {
+        let commit_ts = history
+            .commit_of(&lock.primary, lock.start_ts)
+            .or_else(|| async_commit_ts(history, &locks, lock));
+        if let (Some(commit_ts), Some(kind)) = (commit_ts, lock.write_kind()) {
+            let value =
+                (kind == WriteKind::Put).then(|| history.value_of(key, lock).unwrap_or_default());
+            decided.push((key, commit_ts, Version { start_ts: lock.start_ts, kind, value }));
+        }
+    }
+    for (key, commit_ts, version) in decided {
+        history.versions.entry(key.clone()).or_default().insert(commit_ts, version);
+    }
+    Ok(())
+}
+
+/// Returns the commit timestamp of an async-commit transaction, provided that all of its keys were
+/// prewritten.
+fn async_commit_ts(
+    history: &History,
+    locks: &BTreeMap<Bytes, Lock>,
+    lock: &Lock,
+) -> Option<TimeStamp> {
+    let own = |key: &Bytes| locks.get(key).filter(|found| found.start_ts == lock.start_ts);
+    let primary = own(&lock.primary).filter(|primary| primary.use_async_commit)?;
+    let mut commit_ts = primary.min_commit_ts;
+    for key in &primary.secondaries {
+        match own(key) {
+            Some(found) if found.use_async_commit => commit_ts = commit_ts.max(found.min_commit_ts),
+            Some(_) => return None,
+            None => return history.commit_of(key, lock.start_ts),
+        }
+    }
+    Some(commit_ts)
+}
+
+struct TxnChecker<'a> {
+    history: &'a History,
+    /// The `for_update_ts` of each pessimistic lock, by start timestamp and key.
+    locked: BTreeMap<(TimeStamp, &'a Bytes), TimeStamp>,
+}
+
+impl<'a> TxnChecker<'a> {
+    fn new(history: &'a History, records: &'a [Record]) -> TxnChecker<'a> {
+        let locks = records.iter().flat_map(|record| {
+            record.locked.iter().map(|lock| ((record.start_ts, &lock.key), lock.as_of))
+        });
+        TxnChecker { history, locked: locks.collect() }
+    }
+
+    /// Checks one transaction, as recorded by its client, against the history.
+    fn check_txn(&self, record: &Record) -> Verdict {
+        let Record { start_ts, known, reads, locked, writes, end } = record;
+        if start_ts < known {
+            let details = format!(
+                "transaction {start_ts} started after the commit at {known} was acknowledged"
+            );
+            return Err(Violation::new("new transactions see acknowledged commits", details));
+        }
+        let check_read = |key: &Bytes, read: &Option<Bytes>, read_ts: TimeStamp| {
+            let actual = self.history.at(key, read_ts);
+            if actual == read.as_ref() {
+                return Ok(());
+            }
+            let details = format!(
+                "transaction {start_ts} read {read:?} from {key:?} at {read_ts}, but the value \
+                 was {actual:?}"
+            );
+            Err(Violation::new("transactions read a consistent snapshot", details))
+        };
+        reads.iter().try_for_each(|(key, value)| check_read(key, value, *start_ts))?;
+        let locked_reads = || {
+            let locked_reads = locked.iter().map(|lock| (&lock.key, &lock.value, lock.as_of));
+            locked_reads.filter_map(|(key, value, as_of)| Some((key, value.as_ref()?, as_of)))
+        };
+        locked_reads().try_for_each(|(key, value, as_of)| check_read(key, value, as_of))?;
+        let commits: Vec<Option<TimeStamp>> =
+            writes.iter().map(|(key, _)| self.history.commit_of(key, *start_ts)).collect();
+        let fails = |property, problem: &str| {
+            let details = format!("{problem}: {record:?} has commit timestamps {commits:?}");
+            Err(Violation::new(property, details))
+        };
+        if commits.iter().any(|commit| *commit != commits[0]) {
+            return fails("transactions are atomic", "partially committed");
+        }
+        let found = commits.first().copied().flatten();
+        if let Some(commit_ts) = found {
+            let before = TimeStamp(commit_ts.0 - 1);
+            locked_reads().try_for_each(|(key, value, _)| check_read(key, value, before))?;
+        }
+        match (end, found) {
+            _ if writes.is_empty() => Ok(()),
+            (End::Committed(at), Some(found)) if *at == found => Ok(()),
+            (End::Committed(_), _) => {
+                fails("acknowledged commits are durable", "acknowledged commit not found")
+            }
+            (End::Aborted, Some(_)) => {
+                fails("aborted transactions leave no writes", "committed despite rollback")
+            }
+            (End::Aborted, None) | (End::Unknown, _) => Ok(()),
+        }
+    }
+
+    /// Checks that no transaction overwrote a version that it had not seen.
+    fn check_lost_updates(&self) -> Verdict {
+        for (key, versions) in &self.history.versions {
+            let mut before = TimeStamp::ZERO;
+            for (commit_ts, version) in versions {
+                let start_ts = version.start_ts;
+                let since = self.locked.get(&(start_ts, key)).map_or(start_ts, |as_of| *as_of);
+                if since < before {
+                    let details = format!(
+                        "{key:?}: transaction {start_ts} read at {since} and committed at \
+                         {commit_ts}, overwriting the version committed at {before}"
+                    );
+                    return Err(Violation::new("no lost updates", details));
+                }
+                before = *commit_ts;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,62 @@
+//! A read-only workload over the bank accounts. It uses either stale reads, which any sufficiently
+//! caught-up replica serves, or follower reads, which first get a read index from the leader.
+
+use std::{cell::RefCell, rc::Rc};
+
+use types::{Bytes, TimeStamp};
+
+use super::Keys;
+use crate::{
+    counts::count,
+    rng::shuffle,
+    store::txn::{
+        client::{Client, ReplicaRead},
+        session::{Record, Recorder},
+    },
+    world::network::exponential,
+};
+
+/// After this many failed reads, the client stops and records the reads that it has.
+const FAILURES_MAX: u32 = 20;
+
+/// The mean staleness of a stale read, in milliseconds. It is small, because bugs show up close to
+/// the current time.
+const STALENESS_MEAN_MS: u64 = 800;
+
+/// Reads the accounts one at a time at a single timestamp.
+pub(super) async fn read_accounts(
+    client: &Rc<Client>,
+    keys: &Keys,
+    recorder: &Rc<RefCell<Recorder>>,
+) {
+    let is_stale = client.supports_stale_reads() && client.rng().chance(0.7);
+    let known = recorder.borrow().latest;
+    let mut record =
+        Record { start_ts: client.timestamp_with_retry().await, known, ..Record::default() };
+    if is_stale {
+        let ago = exponential(&mut client.rng(), STALENESS_MEAN_MS);
+        let start_ts = TimeStamp::compose(record.start_ts.physical_ms().saturating_sub(ago), 0);
+        record = Record { start_ts, ..Record::default() };
+    }
+    let mut remaining = keys.accounts.clone();
+    shuffle(&mut client.rng(), &mut remaining);
+    let mut failures = 0;
+    while let Some(key) = remaining.last()
+        && failures < FAILURES_MAX
+    {
+        match client.read_replica(key, record.start_ts, is_stale).await {
+            ReplicaRead::Value(value) => {
+                count(if is_stale { "txn_looks_back" } else { "txn_looks_at_followers" });
+                record.reads.extend(remaining.pop().map(|key: Bytes| (key, value)));
+            }
+            // Retry exactly at the replica's safe timestamp, which tests the boundary.
+            ReplicaRead::NotReady(safe_ts) if record.reads.is_empty() => {
+                record.start_ts = safe_ts;
+                failures += 1;
+            }
+            ReplicaRead::NotReady(_) | ReplicaRead::Failed => failures += 1,
+        }
+        client.think().await;
+    }
+    recorder.borrow_mut().records.push(record);
+}

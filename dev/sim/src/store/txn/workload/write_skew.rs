@@ -1,0 +1,108 @@
+//! The write skew workload. At least one of two people must stay on duty, so each checks the
+//! other's status before leaving.
+//!
+//! If both check concurrently, each sees the other on duty and both leave. Snapshot isolation
+//! permits this anomaly, known as *write skew*. Locking the keys that were read prevents it,
+//! whether they are locked immediately or at commit time.
+
+use std::{cell::RefCell, rc::Rc};
+
+use client::{Result, txn::Locking};
+use types::{Bytes, TimeStamp};
+
+use super::{Keys, begin_with, end, number, value};
+use crate::{
+    checker::{Verdict, Violation},
+    counts::count,
+    rng::pick,
+    store::txn::{
+        client::Client,
+        history::History,
+        session::{Recorder, Session},
+    },
+};
+
+/// How a transaction protects the keys that it reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store::txn) enum ReadLocking {
+    /// The keys are read without locks.
+    None,
+    /// The keys are checked for conflicts at commit time (optimistic locking).
+    AtCommit,
+    /// The keys are locked when they are read (pessimistic locking).
+    OnRead,
+}
+
+impl ReadLocking {
+    pub(super) const ALL: [ReadLocking; 3] =
+        [ReadLocking::None, ReadLocking::AtCommit, ReadLocking::OnRead];
+}
+
+/// The keys of two people who share a duty.
+#[derive(Debug)]
+pub(in crate::store::txn) struct Pair {
+    pub(super) people: [Bytes; 2],
+    pub(super) read_locking: ReadLocking,
+}
+
+const ON: u64 = 1;
+const OFF: u64 = 0;
+
+/// Returns true if the value means on duty. Everyone starts on duty.
+fn is_on(value: Option<&Bytes>) -> bool {
+    value.is_none_or(|value| number(value) == ON)
+}
+
+/// Takes a random person off duty if the other is on duty, or puts them back on duty.
+pub(super) async fn change(
+    client: &Rc<Client>,
+    keys: &Keys,
+    recorder: &Rc<RefCell<Recorder>>,
+) -> Result<()> {
+    let (pair, me) = {
+        let rng = &mut *client.rng();
+        (pick(rng, &keys.pairs), rng.range(0..2) as usize)
+    };
+    let locking = match pair.read_locking {
+        ReadLocking::None | ReadLocking::AtCommit => Locking::Optimistic,
+        ReadLocking::OnRead => Locking::Pessimistic,
+    };
+    let mut txn = begin_with(client, recorder, locking).await;
+    let changed = leave_or_return(&mut txn, pair, me).await;
+    end(txn, changed).await
+}
+
+async fn leave_or_return(txn: &mut Session, pair: &Pair, me: usize) -> Result<()> {
+    let mut on = Vec::new();
+    for person in &pair.people {
+        let value = match pair.read_locking {
+            ReadLocking::None => txn.get(person).await?,
+            ReadLocking::AtCommit | ReadLocking::OnRead => txn.get_for_update(person).await?,
+        };
+        on.push(is_on(value.as_ref()));
+    }
+    let now = match (on[me], on[1 - me]) {
+        (true, true) => OFF,
+        (true, false) => return Ok(()),
+        (false, _) => ON,
+    };
+    txn.put(&pair.people[me], value(now, txn.start_ts())).await
+}
+
+/// Checks that each pair with read locking always had at least one person on duty. For pairs
+/// without read locking, counts write skew instead.
+pub(in crate::store::txn) fn check(history: &History, keys: &Keys) -> Verdict {
+    for pair in &keys.pairs {
+        let of = |person| history.versions.get(person).into_iter().flatten();
+        let commit_times = pair.people.iter().flat_map(of).map(|(commit_ts, _)| *commit_ts);
+        let is_covered =
+            |ts: &TimeStamp| pair.people.iter().any(|person| is_on(history.at(person, *ts)));
+        let Some(ts) = commit_times.into_iter().find(|ts| !is_covered(ts)) else { continue };
+        if pair.read_locking != ReadLocking::None {
+            let details = format!("both people in {pair:?} are off duty at {ts}");
+            return Err(Violation::new("locks prevent write skew", details));
+        }
+        count("txn_write_skews");
+    }
+    Ok(())
+}

@@ -1,0 +1,136 @@
+//! Selects the long steps for a CI run.
+//!
+//! The steps form a circular queue whose starting point depends on the git tree. The first step
+//! that fits in the remaining time gets this tree's turn, and runs regardless of its history. A
+//! machine without stamps therefore runs one long step, rather than all or none. Later steps run
+//! only if their sources have changed since they last passed on this machine.
+
+use std::fmt;
+
+/// A step's history on this machine, according to the stamp files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StepStatus {
+    /// The step has passed with the current sources.
+    Passed,
+    /// The step has passed only with different sources.
+    Changed,
+    /// The step has never passed on this machine.
+    NeverPassed,
+}
+
+/// The reason for omitting a long step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OmitReason {
+    /// The sources have not changed since the step passed.
+    Unchanged,
+    /// The step has no history, and another step already took this tree's turn.
+    OtherTurn,
+    /// The step does not fit in the remaining time.
+    NoTime {
+        /// The step's estimated duration in minutes.
+        needs: u64,
+        /// The remaining time in minutes.
+        remaining: u64,
+    },
+}
+
+impl fmt::Display for OmitReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            OmitReason::Unchanged => f.write_str("unchanged since it last passed"),
+            OmitReason::OtherTurn => f.write_str("not selected for this git tree"),
+            OmitReason::NoTime { needs, remaining } => {
+                write!(f, "needs about {needs} min, but only {remaining} min remain")
+            }
+        }
+    }
+}
+
+/// A step this short may take the turn even when no time remains. A slow machine therefore still
+/// runs a long step.
+const ALWAYS_FITS_MINUTES: u64 = 1;
+
+/// Returns the order in which to consider `count` steps, starting at an offset derived from `tree`.
+pub(crate) fn queue(count: usize, tree: u64) -> impl Iterator<Item = usize> {
+    let first = (tree % count.max(1) as u64) as usize;
+    (0..count).map(move |offset| (first + offset) % count)
+}
+
+/// Decides whether the next step in the queue runs. `turn_taken` is true if an earlier step has
+/// already run.
+///
+/// # Errors
+/// Returns the reason for omitting the step.
+pub(crate) fn should_run(
+    status: StepStatus,
+    needs: u64,
+    remaining: u64,
+    turn_taken: bool,
+) -> Result<(), OmitReason> {
+    match status {
+        StepStatus::Passed if turn_taken => Err(OmitReason::Unchanged),
+        StepStatus::NeverPassed if turn_taken => Err(OmitReason::OtherTurn),
+        _ if needs <= remaining || !turn_taken && needs <= ALWAYS_FITS_MINUTES => Ok(()),
+        _ => Err(OmitReason::NoTime { needs, remaining }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{OmitReason::*, StepStatus::*, *};
+
+    /// Runs the selection for steps that take 1, 2, 3, ... minutes, with `remaining` minutes
+    /// available.
+    fn run(status: &[StepStatus], tree: u64, mut remaining: u64) -> Vec<Result<(), OmitReason>> {
+        let mut outcome = vec![Ok(()); status.len()];
+        let mut turn_taken = false;
+        for step in queue(status.len(), tree) {
+            let needs = step as u64 + 1;
+            outcome[step] = should_run(status[step], needs, remaining, turn_taken);
+            if outcome[step].is_ok() {
+                turn_taken = true;
+                remaining = remaining.saturating_sub(needs);
+            }
+        }
+        outcome
+    }
+
+    #[test]
+    fn without_stamps_each_tree_runs_one_step_in_rotation() {
+        for tree in 0..8 {
+            let outcome = run(&[NeverPassed; 4], tree, 20);
+            let ran: Vec<usize> = (0..4).filter(|step| outcome[*step].is_ok()).collect();
+            assert_eq!(ran, [tree as usize % 4]);
+            assert_eq!(outcome.iter().filter(|step| **step == Err(OtherTurn)).count(), 3);
+        }
+    }
+
+    #[test]
+    fn changed_steps_run_and_unchanged_steps_wait_for_turn() {
+        let status = [Changed, Passed, Changed, Passed];
+        assert_eq!(run(&status, 0, 20), [Ok(()), Err(Unchanged), Ok(()), Err(Unchanged)]);
+        assert_eq!(run(&status, 1, 20), [Ok(()), Ok(()), Ok(()), Err(Unchanged)]);
+        assert_eq!(run(&[Passed; 3], 2, 20), [Err(Unchanged), Err(Unchanged), Ok(())]);
+    }
+
+    #[test]
+    fn step_that_does_not_fit_passes_turn_to_next() {
+        let no_time = |needs, remaining| Err(NoTime { needs, remaining });
+        assert_eq!(run(&[Changed; 4], 3, 5), [Ok(()), no_time(2, 0), no_time(3, 0), Ok(())]);
+        assert_eq!(
+            run(&[NeverPassed; 4], 2, 2),
+            [Ok(()), Err(OtherTurn), no_time(3, 2), no_time(4, 2)]
+        );
+    }
+
+    #[test]
+    fn shortest_step_runs_with_no_time_remaining() {
+        let no_time = |needs| Err(NoTime { needs, remaining: 0 });
+        assert_eq!(run(&[Changed; 3], 1, 0), [Ok(()), no_time(2), no_time(3)]);
+    }
+
+    #[test]
+    fn empty_queue_has_no_steps() {
+        assert_eq!(queue(0, 7).count(), 0);
+    }
+}

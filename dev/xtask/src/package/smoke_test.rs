@@ -1,0 +1,102 @@
+//! The `package` CI step. It packages the release build, then installs and uses the packages as a
+//! user would. It needs no package registry.
+
+use std::{fs, path::Path, process::Command, time::Duration};
+
+use anyhow::Context;
+
+use super::{Packages, pack};
+use crate::{
+    clients::{checks_passed, interpreter},
+    programs::{self, Engine},
+    run::{Executed, cache, capture, stream, with_timeout},
+};
+
+/// The timeout for each command.
+const TIMEOUT: Duration = Duration::from_secs(3 * 60);
+
+/// Packages the default release build and smoke-tests each package.
+pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
+    let binary = programs::build_tinykv(root, Engine::Default)?;
+    let dir = cache("package")?;
+    let Packages { deb, archive, wheel } = pack(root, &binary, &dir.join("packages"))?;
+
+    let mut tar = with_timeout(TIMEOUT, "tar");
+    let files = capture(tar.args(["--list", "--file"]).arg(archive))?;
+    anyhow::ensure!(
+        files.contains("/usr/bin/tinykv\n"),
+        "the tarball does not contain /usr/bin/tinykv"
+    );
+
+    let mut skipped = vec!["building the container image needs a Docker engine".to_owned()];
+    let mut checks = with_wheel(root, &dir, &wheel)?;
+    match capture(with_timeout(TIMEOUT, "unshare").args(["--net", "true"])) {
+        Ok(_) => {
+            let installed = dir.join("installed");
+            let _ = fs::remove_dir_all(&installed);
+            let mut command = with_timeout(TIMEOUT, "unshare");
+            command.arg("--net").arg(interpreter()?);
+            command.arg(root.join("tests/package/installed.py")).arg(&deb).arg(&installed);
+            checks += passed(root, &mut command)?;
+            fs::remove_dir_all(installed)?;
+            let (readme_checks, skip_reason) = readme(root, &dir, &deb)?;
+            checks += readme_checks;
+            skipped.extend(skip_reason);
+        }
+        Err(_) => skipped.push("installing the Debian package needs root".to_owned()),
+    }
+    Ok(Executed { skipped: Some(skipped.join("; ")), ..Executed::new(checks, "package checks") })
+}
+
+/// Runs the deployment guide's commands on simulated machines in Linux namespaces. Returns the
+/// number of passed checks, and the reason if any were skipped.
+fn readme(root: &Path, dir: &Path, deb: &Path) -> anyhow::Result<(u64, Option<String>)> {
+    let unshare = || {
+        let mut command = with_timeout(TIMEOUT, "unshare");
+        command.args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
+        command
+    };
+    if capture(unshare().arg("true")).is_err() {
+        return Ok((
+            0,
+            Some(
+                "testing the deployment guide's commands needs permission to create namespaces"
+                    .to_owned(),
+            ),
+        ));
+    }
+    let mut command = unshare();
+    command.arg(interpreter()?).arg(root.join("tests/package/machines.py"));
+    command.arg(deb).arg(root.join("docs/operating/deploy.md")).arg(dir.join("machines"));
+    let output = run_script(root, &mut command)?;
+    let skip_reason = output.lines().find_map(|line| line.strip_prefix("SKIPPED: "));
+    Ok((count(&output)?, skip_reason.map(str::to_owned)))
+}
+
+/// Installs the wheel into a clean virtual environment and runs its cluster tests.
+fn with_wheel(root: &Path, dir: &Path, wheel: &Path) -> anyhow::Result<u64> {
+    let environment = dir.join("python");
+    let python = environment.join("bin/python");
+    if capture(with_timeout(TIMEOUT, &python).args(["-m", "pip", "--version"])).is_err() {
+        let _ = fs::remove_dir_all(&environment);
+        capture(with_timeout(TIMEOUT, interpreter()?).args(["-m", "venv"]).arg(&environment))?;
+    }
+    let mut pip = with_timeout(TIMEOUT, &python);
+    pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check"]);
+    capture(pip.args(["--no-index", "--no-deps", "--force-reinstall"]).arg(wheel))?;
+    passed(root, with_timeout(TIMEOUT, &python).arg(root.join("tests/package/wheel.py")))
+}
+
+/// Runs a test script and returns the number of passed checks.
+fn passed(root: &Path, command: &mut Command) -> anyhow::Result<u64> {
+    count(&run_script(root, command)?)
+}
+
+fn run_script(root: &Path, command: &mut Command) -> anyhow::Result<String> {
+    command.env("PYTHONPATH", root.join("tests/clients")).env("PYTHONDONTWRITEBYTECODE", "1");
+    stream(command)
+}
+
+fn count(output: &str) -> anyhow::Result<u64> {
+    checks_passed(output).context("the script did not report the number of passed checks")
+}
