@@ -3,13 +3,17 @@
 //!
 //! The clients are client-go, fetched as a Go module, and tikv-client-java, fetched from Maven
 //! Central. Each is driven by a small program in `tests/clients`. `tests/clients/bank.py` runs the
-//! cluster and injects the kills. Each client first runs some transfers against a TLS cluster. If a
-//! language toolchain is missing, that client is skipped and the summary reports it.
+//! cluster and injects the kills. Each client first runs the manual's examples (see
+//! [`crate::examples`]), and some transfers against a TLS cluster. If a language toolchain is
+//! missing, that client is skipped and the summary reports it.
 
 use std::{fs, path::Path, time::Duration};
 
+use anyhow::Context;
+
 use crate::{
     clients::{encrypted, run_script},
+    examples,
     programs::{self, BUILD_TIMEOUT, Engine},
     run::{Executed, cache, capture, in_parallel, stream, with_timeout},
 };
@@ -27,19 +31,27 @@ struct Client {
     /// Builds the test program from a source directory into an output directory. Returns the
     /// command line that runs it.
     build: fn(&Path, &Path) -> anyhow::Result<Vec<String>>,
+    /// Runs the manual's examples after the build, and returns their number. The arguments are the
+    /// workspace root, the `tinykv` binary and the output directory.
+    run_examples: fn(&Path, &Path, &Path) -> anyhow::Result<u64>,
 }
 
 const CLIENTS: [Client; 2] = [
-    Client { name: "client-go", tool: ["go", "version"], build: go },
-    Client { name: "tikv-client-java", tool: ["mvn", "--version"], build: java },
+    Client { name: "client-go", tool: ["go", "version"], build: go, run_examples: go_examples },
+    Client {
+        name: "tikv-client-java",
+        tool: ["mvn", "--version"],
+        build: java,
+        run_examples: java_examples,
+    },
 ];
 
 /// Runs the bank test against the default release build, with every client whose toolchain is
 /// installed.
 pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
     let binary = programs::build_tinykv(root, Engine::Default)?;
-    let (mut programs, mut missing) = (Vec::new(), Vec::new());
-    for Client { name, tool: [tool, version], build } in CLIENTS {
+    let (mut programs, mut missing, mut examples) = (Vec::new(), Vec::new(), 0);
+    for Client { name, tool: [tool, version], build, run_examples } in CLIENTS {
         if capture(with_timeout(VERSION_TIMEOUT, tool).arg(version)).is_err() {
             missing.push(format!("{name} needs {tool}, which is not installed"));
             continue;
@@ -47,13 +59,15 @@ pub(crate) fn run(root: &Path) -> anyhow::Result<Executed> {
         let out_dir = cache("clients")?.join(format!("bank-{name}"));
         fs::create_dir_all(&out_dir)?;
         programs.push((name, build(&root.join("tests/clients"), &out_dir)?));
+        examples += run_examples(root, &binary, &out_dir)?;
     }
     let checks = in_parallel(&programs, |program| {
         let with_tls = encrypted(root, &binary, program, TLS_TRANSFERS)?;
         Ok(with_tls + run_script(root, "bank.py", &binary, program)?)
     })?;
     let skipped = (!missing.is_empty()).then(|| missing.join(", "));
-    Ok(Executed { skipped, ..Executed::new(checks, "transfers and other checks") })
+    let description = format!("transfers and other checks, including {examples} examples");
+    Ok(Executed { skipped, ..Executed::new(checks + examples, description) })
 }
 
 fn go(source: &Path, out_dir: &Path) -> anyhow::Result<Vec<String>> {
@@ -74,4 +88,35 @@ fn java(source: &Path, out_dir: &Path) -> anyhow::Result<Vec<String>> {
     let dependencies = fs::read_to_string(&path)?;
     let path = format!("{}:{}", out_dir.join("classes").display(), dependencies.trim());
     Ok(["java", "-cp", &path, "Bank"].map(str::to_owned).into())
+}
+
+fn go_examples(root: &Path, binary: &Path, _out_dir: &Path) -> anyhow::Result<u64> {
+    let module = root.join("tests/clients/go");
+    let version = pinned_version(&module.join("go.mod"), "github.com/tikv/client-go/v2")?;
+    examples::run(root, binary, "go.md", |example, scratch| {
+        example.version(&[&version])?;
+        // Go resolves the imports with the module in the working directory.
+        let mut command = with_timeout(examples::TIMEOUT, "go");
+        command.current_dir(&module).arg("run").arg(example.save(scratch.join("main.go"))?);
+        Ok(command)
+    })
+}
+
+fn java_examples(root: &Path, binary: &Path, out_dir: &Path) -> anyhow::Result<u64> {
+    let pom = root.join("tests/clients/java/pom.xml");
+    let version = pinned_version(&pom, "<artifactId>tikv-client-java</artifactId>")?;
+    let dependencies = fs::read_to_string(out_dir.join("classpath"))?;
+    examples::run(root, binary, "java.md", |example, scratch| {
+        example.version(&[&version])?;
+        let mut command = with_timeout(examples::TIMEOUT, "java");
+        command.args(["-cp", dependencies.trim()]).arg(example.save(scratch.join("Example.java"))?);
+        Ok(command)
+    })
+}
+
+/// Returns the word that follows `dependency` in a build file, which is its pinned version.
+fn pinned_version(file: &Path, dependency: &str) -> anyhow::Result<String> {
+    let text = fs::read_to_string(file)?;
+    let word = text.split_whitespace().skip_while(|word| *word != dependency).nth(1);
+    Ok(word.with_context(|| format!("{} does not pin {dependency}", file.display()))?.to_owned())
 }

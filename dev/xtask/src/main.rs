@@ -16,6 +16,7 @@ mod checks;
 mod ci;
 mod clients;
 mod cluster;
+mod examples;
 mod faults;
 mod package;
 mod programs;
