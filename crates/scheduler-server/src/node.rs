@@ -111,8 +111,8 @@ impl SchedulerNode {
         &self.address
     }
 
-    /// Tells this member the address of `other`. After a restart, the recorded address may be out
-    /// of date.
+    /// Records the current address of `other` in this member's routes. After a restart, the address
+    /// in the replicated member list may be out of date.
     pub fn add_route_to(&self, other: &SchedulerNode) {
         self.own.record_address(other.scheduler.member_id(), other.address());
     }
@@ -137,8 +137,8 @@ impl SchedulerNode {
         Arc::clone(&self.local)
     }
 
-    /// Transfers leadership to another member, if one is eligible. Clients then do not have to wait
-    /// for an election after this process exits.
+    /// Transfers leadership to another member if any is eligible, so that clients do not have to
+    /// wait for an election after this process exits.
     pub async fn resign(&self) {
         if self.scheduler.transfer_leader(None).is_ok() {
             let election_timeout = limits::SCHEDULER_TICK * limits::SCHEDULER_ELECTION_TICKS;
@@ -253,8 +253,8 @@ async fn open(
     Ok(scheduler)
 }
 
-/// Ticks the scheduler until the process drains. Ticks keep the TSO window ahead of requests and
-/// drive scheduling.
+/// Ticks the scheduler until the process starts draining. Each tick drives scheduling, and extends
+/// the TSO window before requests exhaust it.
 async fn run_ticker(scheduler: SchedulerHandle, process: Process) {
     let mut ticks = tokio::time::interval(limits::TSO_UPDATE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -296,29 +296,29 @@ async fn log_leader_changes(scheduler: SchedulerHandle, process: Process) {
     }
 }
 
-/// Warns that ID and TSO recovery found the scheduler's data to be stale, or that some stores did
-/// not report in time.
+/// Logs a warning about the outcome of ID and TSO recovery: either the scheduler's data was stale,
+/// or some stores did not report in time.
 fn log_id_recovery(outcome: &RecoveryOutcome) {
-    let RecoveryOutcome { was_behind, unreported: silent, next_id, last_timestamp } = outcome;
-    let silent: Vec<String> = silent.iter().map(StoreId::to_string).collect();
-    let silent = silent.join(", ");
+    let RecoveryOutcome { was_behind, unreported, next_id, last_timestamp } = outcome;
+    let unreported: Vec<String> = unreported.iter().map(StoreId::to_string).collect();
+    let unreported = unreported.join(", ");
     match was_behind {
         true => tracing::warn!(
-            next_id, %last_timestamp, silent,
+            next_id, %last_timestamp, silent = unreported,
             "scheduler data is older than the state that stores report, possibly after a restore; \
              resuming ID and timestamp allocation well above the reported values"
         ),
         false => tracing::warn!(
             next_id,
-            silent,
+            silent = unreported,
             "some stores did not report their highest ID in time; resuming ID allocation \
              1,000,000 above the highest known ID"
         ),
     }
 }
 
-/// Pushes pending operator steps to stores until the process drains. This is separate from the
-/// ticker task because a step must wait until the IDs it contains are durable.
+/// Pushes pending operator steps to stores until the process starts draining. A step cannot be sent
+/// until the IDs in it are durable, so this runs in its own task to avoid delaying the ticker.
 async fn push_operator_steps(pd: PdService, process: Process) {
     let mut ticks = tokio::time::interval(limits::PATROL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -11,7 +11,8 @@ use crate::service::pd::{PdService, is_owner_record};
 /// The service ID under which the txn safe point is listed.
 const GC_WORKER: &str = "gc_worker";
 
-/// Returns the GC safe point, the txn safe point and the service safe points that hold them back.
+/// Returns the GC safe point, the txn safe point and the service safe points. The txn safe point
+/// cannot advance past any service safe point.
 pub(super) async fn safe_points(State(pd): State<PdService>) -> ApiResult {
     let (state, now_s) = call_core(&pd, |scheduler, now| {
         let state = scheduler.gc_state(now)?;

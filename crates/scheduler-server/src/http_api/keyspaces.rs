@@ -54,9 +54,9 @@ async fn create(State(pd): State<PdService>, body: String) -> ApiResult {
     CreateRequest { id: None, ..CreateRequest::parse(&body)? }.create(&pd).await
 }
 
-/// Handles `POST keyspaces/id`, which creates a keyspace with the ID given in the body, for data
-/// that already exists under that ID. The route is shared with `GET keyspaces/{name}` because a
-/// keyspace may be named `id`.
+/// Handles `POST keyspaces/id`, which creates a keyspace with the ID given in the body. Use it when
+/// data already exists under that ID. This handler shares its route with `GET keyspaces/{name}`,
+/// because a keyspace may be named `id`.
 async fn create_with_id(
     State(pd): State<PdService>,
     Path(path): Path<String>,
@@ -70,6 +70,7 @@ async fn create_with_id(
     }
     let request = CreateRequest::parse(&body)?;
     if request.id.is_none() {
+        // The message is copied from PD.
         return Err(ApiError::bad_request("keyspace id is empty"));
     }
     request.create(&pd).await

@@ -1,5 +1,5 @@
-//! HTTP handlers for the cluster's feature level. This route is a tinykv extension. PD instead
-//! derives a cluster version from the store versions.
+//! HTTP handlers for the cluster's feature level. This API is a tinykv extension. PD has no feature
+//! levels, and derives a cluster version from the store versions instead.
 
 use axum::{Json, extract::State};
 use serde_json::{Value, json};

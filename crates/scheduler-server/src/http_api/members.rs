@@ -82,6 +82,7 @@ fn find(
     predicate: impl Fn(&Member) -> bool,
 ) -> Result<Member, ApiError> {
     let found = pd.members()?.0.into_iter().find(predicate);
+    // The message is copied from PD.
     found.ok_or_else(|| ApiError(StatusCode::NOT_FOUND, format!("not found, pd: {name_or_id}")))
 }
 
@@ -95,6 +96,7 @@ async fn remove_by_id(State(pd): State<PdService>, Path(id): Path<u64>) -> ApiRe
 
 async fn remove(pd: &PdService, member: Member) -> ApiResult {
     pd.scheduler().change(|core, now| core.remove_member(now, member.id)).await?;
+    // The message is copied from PD.
     success(&format!("removed, pd: {}", member.name))
 }
 

@@ -130,7 +130,8 @@ impl IntoResponse for ApiError {
 
 type ApiResult = Result<Json<Value>, ApiError>;
 
-/// Runs `call` on the scheduler core, and waits until the state behind its result is durable.
+/// Runs `call` on the scheduler core, and waits until the state that the result depends on is
+/// durable.
 async fn call_core<T: Send + 'static>(
     pd: &PdService,
     call: impl FnOnce(&mut Scheduler, Now) -> scheduler::Result<scheduler::Response<T>> + Send,
@@ -138,14 +139,15 @@ async fn call_core<T: Send + 'static>(
     Ok(pd.scheduler().run(call).await?)
 }
 
-/// Parses a request body as a JSON object. The content type is ignored because curl labels every
-/// body as a form by default.
+/// Parses a request body as a JSON object. The content type is ignored because curl sends every
+/// body as form data by default.
 fn parse_object(body: &str) -> Result<Map<String, Value>, ApiError> {
     serde_json::from_str(body)
         .map_err(|error| ApiError::bad_request(format!("invalid request body: {error}")))
 }
 
-/// Returns PD's response to a successful change, which is a message encoded as a JSON string.
+/// Returns the response to a successful change. As in PD, the body is a message encoded as a JSON
+/// string. Callers copy PD's wording for these messages.
 fn success(message: &str) -> ApiResult {
     Ok(Json(message.into()))
 }

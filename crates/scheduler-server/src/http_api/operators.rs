@@ -20,7 +20,8 @@ pub(super) async fn all(State(pd): State<PdService>) -> ApiResult {
     Ok(Json(operators.iter().map(format_operator).collect()))
 }
 
-/// Returns the region's running operator, or the one that finished in the last few minutes.
+/// Returns the region's running operator, or an operator of the region that finished in the last
+/// few minutes.
 pub(super) async fn one(State(pd): State<PdService>, Path(region): Path<u64>) -> ApiResult {
     let info = call_core(&pd, move |scheduler, _| scheduler.operator(RegionId(region))).await?;
     let status = match info.status {
@@ -44,8 +45,7 @@ pub(super) async fn add(State(pd): State<PdService>, body: String) -> ApiResult 
     match left {
         0 => success("The operator is created."),
         left => success(&format!(
-            "The operator is created. It splits the region at the first {SPLIT_KEYS_MAX} keys. \
-             Send another request for the remaining {left}."
+            "The operator is created. It splits the region at the first {SPLIT_KEYS_MAX} keys. Send another request for the remaining {left} keys."
         )),
     }
 }
@@ -56,8 +56,8 @@ pub(super) async fn cancel(State(pd): State<PdService>, Path(region): Path<u64>)
     success("The pending operator is canceled.")
 }
 
-/// Lists the balance schedulers. They cannot be removed, but setting their limits to zero disables
-/// them.
+/// Lists PD's names for the two balance schedulers. A balance scheduler cannot be removed, but
+/// setting its schedule limit to zero disables it.
 pub(super) async fn schedulers() -> Json<Value> {
     Json(json!(["balance-leader-scheduler", "balance-region-scheduler"]))
 }
@@ -99,8 +99,8 @@ fn parse_request(request: &Map<String, Value>) -> Result<(RegionId, Change), Api
     Ok((RegionId(number("region_id")?), change))
 }
 
-/// Parses the split keys, which are hex strings of keys in their stored encoding. An empty result
-/// means splitting the region in the middle.
+/// Parses the split keys. Each is a key in its stored encoding, written as a hex string. Returns no
+/// keys if the region should be split in the middle.
 fn split_keys(request: &Map<String, Value>) -> Result<Vec<Bytes>, ApiError> {
     let by_key = request
         .get("policy")

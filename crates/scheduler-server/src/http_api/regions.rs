@@ -19,7 +19,7 @@ use crate::service::pd::PdService;
 const SCAN_LIMIT: usize = 16;
 
 /// Batch sizes for scanning and for serializing regions. A batch takes 1-2 ms. Handlers yield
-/// between batches so that other tasks, especially TSO requests, are not delayed.
+/// between batches so that they do not delay other tasks, especially TSO requests.
 const SCAN_BATCH_SIZE: usize = 1024;
 const SERIALIZE_BATCH_SIZE: usize = 32;
 
@@ -96,7 +96,8 @@ fn one(found: Option<Arc<RegionInfo>>) -> ApiResult {
     }
 }
 
-/// Lists the regions that match `predicate`. Its last argument is the configured replica count.
+/// Lists the regions that match `predicate`. The predicate's last argument is the configured
+/// replica count.
 async fn regions_where(
     pd: &PdService,
     predicate: impl Fn(&Scheduler, &RegionInfo, usize) -> bool + Copy + Send,
@@ -201,8 +202,8 @@ fn value(query: &str, name: &str) -> Vec<u8> {
     pairs.find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value).unwrap_or_default()
 }
 
-/// Decodes a key from a URL. The key is hex-decoded if the query has `format=hex`, and is otherwise
-/// used unchanged.
+/// Decodes a key from a URL. Hex-decodes the key if the query has `format=hex`, and returns it
+/// unchanged if not.
 fn stored_key(key: Vec<u8>, query: &str) -> Result<Bytes, ApiError> {
     match value(query, "format").as_slice() {
         b"hex" => from_hex(&String::from_utf8_lossy(&key)),

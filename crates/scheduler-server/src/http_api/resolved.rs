@@ -1,5 +1,6 @@
-//! HTTP handlers for the minimum resolved timestamp, up to which all commits are known. Clients can
-//! do stale reads below it on any replica. Stores report it about once per second.
+//! HTTP handlers for the minimum resolved timestamp. No transaction can still commit at or below
+//! this timestamp, so any replica can serve stale reads below it. Each store reports its resolved
+//! timestamp about once per second.
 
 use axum::{
     Json,
@@ -11,8 +12,8 @@ use serde_json::{Map, Value, json};
 use super::{ApiError, ApiResult, call_core};
 use crate::service::pd::PdService;
 
-/// PD's value for a store that is unknown, a tombstone or has no leaders. Such a store has no
-/// commits to wait for.
+/// The resolved timestamp that PD reports for a store that is unknown, is a tombstone or has no
+/// leaders. These stores have no pending commits, so they must not lower the minimum.
 const NO_RESOLVED_TS: u64 = u64::MAX;
 
 /// Returns the minimum resolved timestamp over all stores. `?scope=cluster` adds the value of each
@@ -43,8 +44,8 @@ pub(super) async fn by_store(State(pd): State<PdService>, Path(id): Path<u64>) -
     Ok(to_response(min_ts, Value::Null))
 }
 
-/// Returns the minimum resolved timestamp over the given stores, or over all stores if `None`,
-/// along with each store's value.
+/// Returns the minimum resolved timestamp over the stores in `store_ids`, along with each store's
+/// own resolved timestamp. `None` selects all stores.
 async fn min_resolved_ts(
     pd: &PdService,
     store_ids: Option<Vec<u64>>,

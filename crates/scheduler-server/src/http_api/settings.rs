@@ -17,7 +17,7 @@ use crate::service::pd::PdService;
 
 const MAX_REPLICAS: &str = "max-replicas";
 
-/// Settings in the `replication` section. They are recognised even without the section prefix.
+/// The settings in the `replication` section. A request may name them without the section prefix.
 const REPLICATION: [&str; 3] = [MAX_REPLICAS, "location-labels", "isolation-level"];
 
 /// Returns all settings, grouped by section.

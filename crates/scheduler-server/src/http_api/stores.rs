@@ -51,8 +51,8 @@ pub(super) async fn one(State(pd): State<PdService>, Path(id): Path<u64>) -> Api
     Ok(Json(store.await?))
 }
 
-/// Decommissions a store. As in PD, `?force` skips the check that the other stores can take its
-/// replicas.
+/// Decommissions a store. As in PD, `?force` skips the check that the other stores can host this
+/// store's replicas.
 pub(super) async fn remove(
     State(pd): State<PdService>,
     Path(id): Path<u64>,
@@ -78,7 +78,7 @@ async fn decommission(
 }
 
 /// Sets a store's state. `?state=Offline` starts decommissioning the store, and `?state=Up` cancels
-/// that.
+/// the decommissioning.
 pub(super) async fn set_state(
     State(pd): State<PdService>,
     Path(id): Path<u64>,

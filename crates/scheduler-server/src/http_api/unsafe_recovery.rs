@@ -30,7 +30,7 @@ async fn begin(State(recovery): State<QuorumRecovery>, body: String) -> ApiResul
     success("Request has been accepted.")
 }
 
-/// Returns the recovery stages so far.
+/// Returns the recovery stages recorded so far.
 async fn show(State(recovery): State<QuorumRecovery>) -> Json<Value> {
     let stages = recovery.progress().stages;
     if stages.is_empty() {
@@ -48,6 +48,7 @@ fn stores(request: &Map<String, Value>) -> Result<Vec<StoreId>, ApiError> {
     }
     let stores = request.get("stores").and_then(Value::as_array);
     let ids = stores.and_then(|ids| ids.iter().map(|id| id.as_u64().map(StoreId)).collect());
+    // The message is copied from PD.
     ids.ok_or_else(|| ApiError::bad_request("Store ids are invalid"))
 }
 

@@ -1,9 +1,9 @@
 //! Lets the first store of an empty cluster choose the API mode, as in TiKV, unless a scheduler
-//! member is configured with one.
+//! member has a configured API mode.
 //!
 //! A scheduler without `storage.api` starts with v1 as a placeholder. A new store requests its own
-//! mode before it creates its data directory, so a store that loses the race is rejected with
-//! nothing on disk.
+//! mode before it creates its data directory. If another store has already chosen a different mode,
+//! the new store is therefore rejected before it has written anything to disk.
 
 use std::{
     collections::BTreeSet,
@@ -19,9 +19,10 @@ use types::ApiMode;
 use super::LocalMember;
 
 impl LocalMember {
-    /// Returns true if all members let a store choose the API mode. Members with a configured mode
-    /// and members running an older binary do not. Every running member has a stream to the leader,
-    /// so the leader learns this from their hellos.
+    /// Returns true if every member lets the first store choose the API mode. A member forbids the
+    /// choice if it has a configured mode or runs an older binary. Each member states its position
+    /// in the hello message that opens its stream. Every running member has a stream to the leader,
+    /// so the leader has this information for all of them.
     fn may_choose_api_mode(&self) -> bool {
         let mut requiring = self.requiring_api_mode().clone();
         let _ = self.scheduler.inspect(|core| requiring.retain(|id| !core.is_removed(*id)));
@@ -59,8 +60,8 @@ impl LocalMember {
     }
 }
 
-/// Applies the cluster's API mode to the key prefixes of authorization roles, both immediately and
-/// whenever the mode changes.
+/// Passes the cluster's API mode to the authorizer, which needs it to interpret the key prefixes of
+/// roles. Sets the current mode immediately, and returns a future that applies later changes.
 pub(crate) fn follow(own: &LocalMember, process: &Process) -> impl Future<Output = ()> + use<> {
     let (mut modes, source) = (own.scheduler.api_modes(), own.api_source);
     let rights = process.access.authorizer.clone();

@@ -1,9 +1,9 @@
-//! Prevents a copy of a scheduler's data directory from starting while the original is running.
+//! Prevents a scheduler from starting on a copy of a data directory while the original is running.
 //!
 //! Two processes with the same data would allocate the same IDs and timestamps, and would vote
 //! twice. The directory therefore records the address where the member last started. A process that
 //! starts at a different address first checks that the member is not still running at the recorded
-//! one.
+//! address.
 
 use std::{path::Path, sync::Arc};
 
@@ -52,12 +52,10 @@ pub(crate) async fn claim_address(
         && (remote.cluster_id, remote.member_id) == own
     {
         let message = format!(
-            "scheduler member {} is already running at {last}: this data directory is a copy of \
-             its data",
+            "scheduler member {} is already running at {last}, and this data directory is a copy of that member's directory",
             own.1
         );
-        let remedy = "to move the member here, stop the running one first; to add a member, start with an \
-             empty data directory and --join";
+        let remedy = "to move the member here, stop the running process first; to add a member, start with an empty data directory and --join";
         return Err(StartError::new(Code::OutdatedData, message).with_remedy(remedy));
     }
     let address = address.to_owned();

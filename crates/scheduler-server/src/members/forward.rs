@@ -1,8 +1,8 @@
 //! Forwards requests to the leader.
 //!
-//! Followers forward most HTTP requests. They forward a gRPC call only if it names the leader in a
-//! header, which clients do when they cannot reach the leader directly. The headers are the same as
-//! PD's.
+//! Followers forward most HTTP requests. They forward a gRPC call only if the call has a header
+//! with the leader's URL. Clients set this header when they cannot reach the leader directly. The
+//! header names are the same as PD's.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -42,8 +42,9 @@ impl Forwarder {
         Forwarder { pd }
     }
 
-    /// Forwards a gRPC call that names another member, and returns the future response. The call is
-    /// rejected if that member is not the leader.
+    /// Forwards a gRPC call whose `pd-forwarded-host` header holds the URL of another member, and
+    /// returns a future that resolves to the response. Calls are forwarded only to the leader, so
+    /// the response is an error if the header names any other member.
     ///
     /// # Errors
     /// Returns the request unchanged if this member should handle it.
@@ -64,8 +65,9 @@ impl Forwarder {
         }
         let leader = self.pd.members().ok().and_then(|(_, leader)| leader).filter(is_target);
         let Some(leader) = leader else {
+            // Clients match on the phrase "not leader" and then look up the leader again.
             let status = Status::invalid_argument(
-                "cannot forward the call: the target member is not leader",
+                "cannot forward the call: the member in the pd-forwarded-host header is not leader",
             );
             return Ok(std::future::ready(Ok(status.into_http())).boxed());
         };
@@ -78,7 +80,8 @@ impl Forwarder {
         Ok(response.boxed())
     }
 
-    /// Forwards an HTTP request that only the leader can serve, and returns the future response.
+    /// Forwards an HTTP request that only the leader can serve, and returns a future that resolves
+    /// to the response.
     ///
     /// # Errors
     /// Returns the request unchanged if this member should handle it.
@@ -98,6 +101,8 @@ impl Forwarder {
             return Err(request);
         }
         if request.headers().contains_key(REDIRECTOR) {
+            // Another member already forwarded this request, but this member is not the leader
+            // either. Reject the request to avoid a forwarding loop. The message is PD's.
             let why = "redirect to not leader";
             return Ok(std::future::ready(Ok(error_response(
                 StatusCode::INTERNAL_SERVER_ERROR,
@@ -108,7 +113,7 @@ impl Forwarder {
         let name = HeaderValue::try_from(&self.pd.member().name);
         let name = name.unwrap_or(HeaderValue::from_static("tinykv"));
         request.headers_mut().insert(REDIRECTOR, name);
-        // These headers apply only to the incoming connection.
+        // These headers apply only to the incoming connection, so they must not be forwarded.
         for name in [header::HOST, header::CONNECTION] {
             request.headers_mut().remove(name);
         }
@@ -129,6 +134,7 @@ impl Forwarder {
         request: Request<Incoming>,
     ) -> Result<HttpResponse, String> {
         let response = forward(self.pd.channel(&leader.client_address)?, request).await;
+        // Clients match on the phrase "not leader" and then look up the leader again.
         response.map_err(|why| format!("not leader, and forwarding to the leader failed: {why}"))
     }
 }

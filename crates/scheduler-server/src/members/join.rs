@@ -1,12 +1,12 @@
-//! Bootstraps a scheduler group, or joins one, when a process starts without data.
+//! Bootstraps a scheduler group, or joins an existing group, when a process starts without data.
 //!
-//! One of the initial members bootstraps the cluster alone, and adds the other initial members like
-//! any later member. As a result there is only one join path, and the cluster ID is fixed before
-//! anyone sees it.
+//! One of the initial members bootstraps the cluster as a single-member group. The other initial
+//! members then join it in the same way as members that are added later. As a result there is only
+//! one join path, and the cluster ID is fixed before any other process sees it.
 //!
-//! The initial member whose address sorts first does the bootstrap, once a majority of the initial
-//! members report that they know of no cluster. A member that has lost its disk therefore finds the
-//! existing cluster, and joins it under a new member ID.
+//! The initial member whose address sorts first does the bootstrap, but only after a majority of
+//! the initial members report that they do not belong to a cluster. A member that has lost its disk
+//! therefore finds the existing cluster, and joins it under a new member ID.
 
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
@@ -29,8 +29,8 @@ use super::{DIAL_TIMEOUT, locate::with_resolved};
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many times to retry a join that is rejected because a member is already registered at this
-/// address. The leader cannot tell that the old member lost its disk and restarted here until it
-/// has noticed that the old member is unresponsive.
+/// address. This happens when a member loses its disk and restarts at the same address. The leader
+/// accepts the join only after it notices that the old member is unresponsive.
 const MEMBER_KNOWN_RETRIES_MAX: usize = 25;
 
 /// Timeout for one RPC.
@@ -60,8 +60,8 @@ impl Members for JoiningService {
         }))
     }
 
-    /// A former leader that has lost its disk receives its own join request until the other members
-    /// elect a new leader.
+    /// Rejects the join request. If a leader loses its disk and restarts, the other members direct
+    /// its own join request back to it until they elect a new leader.
     async fn take_in(&self, _: Request<TakeInRequest>) -> Result<Response<TakeInResponse>, Status> {
         Err(Status::unavailable("this scheduler has not joined a cluster yet"))
     }
@@ -78,8 +78,8 @@ pub(crate) fn must_join(config: &Config, fs: &dyn Fs, dir: &Path) -> Result<bool
 }
 
 /// Joins the cluster, retrying until the leader adds this member, and then initialises `dir` for
-/// the new member. Returns without doing anything if this process, whose scheduler is at `address`,
-/// should bootstrap a new cluster instead.
+/// the new member. `address` is this scheduler's own address. Does nothing if this process should
+/// bootstrap a new cluster instead.
 ///
 /// # Errors
 /// Fails if the cluster rejects the join, or if the settings conflict with those of other members.
@@ -114,7 +114,7 @@ fn initial_members(config: &Config) -> BTreeSet<String> {
 enum Discovery {
     /// The members at these addresses already belong to a cluster.
     Cluster(Vec<String>),
-    /// No cluster was found, and this process should bootstrap one.
+    /// No cluster was found, and this process should bootstrap a new cluster.
     Bootstrap,
 }
 
@@ -161,8 +161,8 @@ async fn find_cluster(
     }
 }
 
-/// Asks the process at `address` for its cluster and member IDs. Returns `None` if it does not
-/// respond.
+/// Asks the process at `address` for its cluster and member IDs. Returns `None` if the process does
+/// not respond.
 pub(crate) async fn introduce(address: &str, security: &Security) -> Option<IntroduceResponse> {
     let probe = async {
         let endpoint = client::dial::Dialer::to(address, DIAL_TIMEOUT, security).ok()?;
@@ -182,8 +182,8 @@ async fn join(
     api_source: ApiModeSource,
     security: &Security,
 ) -> Result<(ClusterId, u64, ApiMode), StartError> {
-    // Send the name only if it was set explicitly. Unlike the default name, an explicit name must
-    // be unique.
+    // Send the node name only if it was set explicitly. Member names must be unique, and several
+    // nodes may share the default name.
     let name = if config.node.name == Config::default().node.name {
         String::new()
     } else {
@@ -222,8 +222,8 @@ async fn join(
                          cluster's API mode";
                     return Err(to_start_error(error).with_remedy(remedy));
                 }
-                // If this call fails, the next join attempt is rejected too and fetches the mode
-                // again.
+                // If fetching the mode fails, the next join attempt gets the same mismatch error,
+                // and the fetch is retried then.
                 if let Ok(state) = members.get_cluster_state().await {
                     api_mode =
                         convert::api_mode(state.api_mode).ok_or_else(|| to_start_error(error))?;

@@ -2,12 +2,12 @@
 //!
 //! The member list is replicated state, so a group cannot update it without a quorum. If a majority
 //! of the members move, their recorded addresses cannot be corrected. A member that cannot reach
-//! another one therefore probes every address it knows: the configured ones, the recorded ones, and
-//! those that other members report.
+//! another member therefore probes every address it knows: those in its configuration, those in the
+//! member list, and those that other members report.
 //!
 //! An address is only a route. Raft identifies members by ID, and the receiver of each stream
 //! checks the cluster ID and the member ID again (see `receive.rs`). A wrong address can delay
-//! messages, but it cannot deliver them to the wrong member.
+//! messages, but it cannot cause the wrong member to accept them.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -21,8 +21,8 @@ use super::{DIAL_TIMEOUT, LocalMember, join::introduce};
 /// Interval between searches while the group has no leader.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Interval between searches while the group has a leader. It is longer because the unreachable
-/// member is usually just down.
+/// Interval between searches while the group has a leader. This is longer than `SEARCH_INTERVAL`
+/// because an unreachable member is then usually down and has not moved.
 const SEARCH_INTERVAL_WITH_LEADER: Duration = Duration::from_secs(5);
 
 /// How long the group may be leaderless before a warning lists the unreachable members.
@@ -74,8 +74,8 @@ async fn watch(own: &LocalMember, seeds: &[String]) {
     }
 }
 
-/// Probes every known address. Updates the routes to the `missing` members that respond, and
-/// removes those members from the set.
+/// Probes every known address. For each member in `missing` that responds, updates its route and
+/// removes it from `missing`.
 async fn search(own: &LocalMember, seeds: &[String], missing: &mut BTreeSet<u64>) {
     let probe = async |address: String| {
         let response = introduce(&address, &own.security).await;
@@ -103,8 +103,9 @@ async fn search(own: &LocalMember, seeds: &[String], missing: &mut BTreeSet<u64>
     }
 }
 
-/// Returns `addresses`, followed by the IP addresses of each host name that resolves to several.
-/// Such a name may cover all scheduler members, but a connection to it reaches only one of them.
+/// Returns `addresses`, followed by the IP addresses of every host name that resolves to more than
+/// one IP address. A single DNS name may point to all scheduler members, but a connection to that
+/// name reaches only one member.
 pub(super) async fn with_resolved(addresses: &[String]) -> Vec<String> {
     let lookups = addresses.iter().map(async |address| {
         let found = timeout(DIAL_TIMEOUT, tokio::net::lookup_host(address.as_str())).await;

@@ -1,17 +1,19 @@
 //! Raft transport between scheduler members, and the procedure for joining a group.
 //!
 //! ```text
-//!  scheduler ── Carrier ──► send: one stream per member ── gRPC ──► receive ──► scheduler
-//!      ▲    (never blocks)                                           (remote process)
+//!  scheduler ── Transport ──► send: one stream per member ── gRPC ──► receive ──► scheduler
+//!      ▲     (never blocks)                                            (remote process)
 //!      └── join: a process without data bootstraps a cluster, or asks a leader to add it
 //! ```
 //!
 //! The transport is lossy. Messages are dropped if a queue is full or the member is unreachable,
-//! and Raft retransmits as needed. Snapshots can be large, so each uses its own connection.
+//! and Raft retransmits as needed. Snapshots can be large, so each snapshot is sent over its own
+//! connection.
 //!
-//! Every stream starts with a hello that carries the cluster ID and both member IDs. The receiver
-//! rejects streams addressed to another cluster or member, and tells a removed member that it was
-//! removed.
+//! Every stream starts with a hello message that carries the cluster ID and the member IDs of the
+//! sender and the receiver. The receiver rejects streams addressed to another cluster or member. If
+//! the sender has been removed from the group, the receiver rejects the stream with an error that
+//! says so.
 
 pub(crate) mod api_mode;
 pub(crate) mod copies;
@@ -48,14 +50,15 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Size of one snapshot chunk, in bytes.
 const SNAPSHOT_CHUNK_BYTES: usize = 512 << 10;
 
-/// Timeout for connecting to a member. The leader treats the member as unreachable when it expires.
+/// Timeout for connecting to a member. If the timeout expires, the member is treated as
+/// unreachable.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Outgoing Raft messages, queued for [`run_sender`].
 pub(crate) type Queue = mpsc::Receiver<Vec<raft::Message>>;
 
-/// Creates the scheduler's send callback and the queue that it feeds. Messages are dropped when the
-/// queue is full.
+/// Creates the callback through which the scheduler sends messages, and the queue that the callback
+/// writes to. Messages are dropped when the queue is full.
 pub(crate) fn carrier() -> (Transport, Queue) {
     const QUEUE_CAPACITY: usize = 1024;
     let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
@@ -72,8 +75,8 @@ pub(crate) struct LocalMember {
     scheduler: SchedulerHandle,
     address: String,
     security: Security,
-    /// Addresses that members have advertised directly. A member that has just joined has no other
-    /// route to the leader.
+    /// The addresses that other members have advertised directly to this member. A newly joined
+    /// member has no member list yet, so these addresses are its only route to the leader.
     advertised: Arc<Mutex<BTreeMap<u64, String>>>,
     /// Members that have been unreachable since the last address search (see `locate.rs`).
     unreachable: Arc<Mutex<BTreeSet<u64>>>,
@@ -110,8 +113,8 @@ impl LocalMember {
         }
     }
 
-    /// Returns a member's address. The address it advertised takes precedence over the one in the
-    /// replicated member list.
+    /// Returns a member's address. An address that the member advertised directly takes precedence
+    /// over the address in the replicated member list.
     fn address_of(&self, member: u64) -> Option<String> {
         let known = |core: &scheduler::group::Replicated| {
             core.state().members().get(&member).map(|member| member.address.clone())
@@ -120,8 +123,9 @@ impl LocalMember {
         advertised.or_else(|| self.scheduler.inspect(known).ok().flatten())
     }
 
-    /// Returns the IDs of the other members. Includes members known only from their hellos, because
-    /// a member that was removed before it received a snapshot has no member list.
+    /// Returns the IDs of the other members, including those known only from their hello messages.
+    /// The replicated member list is not enough: it is empty if this member was removed before it
+    /// received a snapshot.
     fn others(&self) -> Vec<u64> {
         let mut others: BTreeSet<u64> = self.advertised().keys().copied().collect();
         let known = self
@@ -147,14 +151,15 @@ impl LocalMember {
         all
     }
 
-    /// Records a member's current address. The replicated member list may not have it yet, and the
-    /// group may need that member to form a quorum and update the list.
+    /// Records a member's current address locally. The replicated member list may still have the
+    /// old address, and updating the list may require a quorum that includes the member that moved.
     pub(crate) fn record_address(&self, member: u64, address: &str) {
         self.advertised().insert(member, address.to_owned());
     }
 
-    /// Drops an advertised address that could not be reached. Keeps it if the member list has no
-    /// entry to fall back on, since the member may come back at the same address.
+    /// Drops an advertised address after a failed connection attempt. Keeps the address if the
+    /// member list has no entry to fall back on, since the member may come back at the same
+    /// address.
     fn forget_address(&self, member: u64, address: &str) {
         let is_known =
             |core: &scheduler::group::Replicated| core.state().members().contains_key(&member);

@@ -44,7 +44,7 @@ impl MembersService {
         self.check_cluster(hello.cluster_id)?;
         if hello.to != scheduler.member_id() {
             return reject(format!(
-                "mismatch member id: this is member {}, but the stream is addressed to member {}",
+                "member ID mismatch: this is member {}, but the stream is addressed to member {}",
                 scheduler.member_id(),
                 hello.to
             ));
@@ -64,6 +64,7 @@ impl MembersService {
         if found == expected.0 {
             Ok(())
         } else {
+            // The message is copied from PD.
             Err(Status::failed_precondition(format!(
                 "mismatch cluster id, need {expected} but got {found}"
             )))
@@ -79,8 +80,8 @@ impl MembersService {
                 Some(sender) => sender,
                 None => sender.insert(self.accept_hello(hello)?),
             };
-            // Only the leader records addresses, and this stream may have been opened before this
-            // member was elected.
+            // Only the leader can update addresses in the member list. This member may have become
+            // the leader after the stream was opened, so repeat the update.
             if leadership.has_changed().unwrap_or_default()
                 && leadership.borrow_and_update().is_serving
             {
@@ -94,8 +95,7 @@ impl MembersService {
         Ok(())
     }
 
-    /// Reassembles a snapshot from its chunks, and delivers it to the scheduler once it is
-    /// complete.
+    /// Reassembles a snapshot from its chunks, and delivers the complete snapshot to the scheduler.
     async fn receive_snapshot(&self, mut parts: BoxStream<StatePart>) -> Result<(), Status> {
         let incomplete = || Status::data_loss("snapshot stream ended before the last chunk");
         let first = parts.next().await.ok_or_else(incomplete)??;
@@ -179,8 +179,8 @@ impl Members for MembersService {
         self.check_cluster(cluster_id)?;
         let scheduler = &self.own.scheduler;
         let (requested, mut mode) = (convert::api_mode(api_mode), scheduler.api_mode());
-        // A joining member with a configured API mode can choose the cluster's mode, as the first
-        // store can.
+        // Like the first store, a joining member with a configured API mode can choose the
+        // cluster's mode.
         if let Some(requested) = requested.filter(|requested| *requested != mode) {
             mode = self.own.choose_api_mode(requested).await.map_err(status)?;
         }

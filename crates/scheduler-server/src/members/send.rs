@@ -1,4 +1,4 @@
-//! Sends Raft messages to other members, over one stream per member that is opened on demand.
+//! Sends Raft messages to other members. There is one stream per member, opened on demand.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,17 +19,19 @@ use types::{Code, KeyRange};
 use super::{DIAL_TIMEOUT, LocalMember, Queue, SNAPSHOT_CHUNK_BYTES};
 
 /// Maximum number of messages queued for one member. Further messages are dropped, because a member
-/// this far behind is probably down.
+/// with a full queue is probably down.
 const QUEUE_CAPACITY: usize = 256;
 
 /// Maximum number of messages in one batch.
 const BATCH_MAX: usize = 64;
 
-/// HTTP/2 keepalive interval and timeout. They are short so that, after a network partition, a new
-/// connection is opened sooner than the old one would recover.
+/// The HTTP/2 keepalive interval, also used as the keepalive timeout. It is short because, after a
+/// network partition, opening a new connection is faster than waiting for the old connection to
+/// recover.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A member that has sent nothing for this long sends a hello to another member.
+/// How long this member may go without sending any message before it sends a hello to another
+/// member.
 const IDLE_HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Timeout for sending a snapshot.
@@ -80,8 +82,9 @@ struct Streams {
 }
 
 impl Streams {
-    /// Sends a hello to the next member if this member has been idle. A learner that was removed
-    /// receives no more messages, so the rejected hello is how it finds out about its removal.
+    /// Sends a hello to the next member in round-robin order if this member has been idle. A
+    /// removed learner receives no more messages, so it only finds out about its removal when its
+    /// hello is rejected.
     fn send_hello_if_idle(&mut self) {
         let others = self.own.others();
         if std::mem::take(&mut self.has_sent) || others.is_empty() {
@@ -172,8 +175,8 @@ async fn send_snapshot(own: &LocalMember, message: Message) -> Result<(), Status
     Ok(())
 }
 
-/// Splits a snapshot into chunks. The first chunk carries only the hello and the Raft message,
-/// without the data.
+/// Splits a snapshot into chunks. The first chunk carries the hello and the Raft message, and the
+/// remaining chunks carry the snapshot data.
 fn snapshot_chunks(
     own: &LocalMember,
     mut message: Message,
@@ -200,8 +203,8 @@ fn snapshot_chunks(
     stream::iter([first]).chain(rest)
 }
 
-/// Marks a member as unreachable and logs the reason. Stops the process if the error says that this
-/// member was removed.
+/// Marks `member` as unreachable and logs the reason. Stops the process if the error says that the
+/// local member was removed from the group.
 fn handle_send_error(own: &LocalMember, process: &Process, member: u64, status: &Status) {
     own.mark_unreachable(member);
     let error = client::scheduler::status_to_error(status);

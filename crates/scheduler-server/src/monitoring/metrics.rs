@@ -24,7 +24,8 @@ const SCAN_BATCH_SIZE: usize = 1024;
 #[derive(Debug)]
 pub(crate) struct ClusterMetrics {
     scheduler: SchedulerHandle,
-    /// Monotonic start time, used in place of the last heartbeat for stores that have not sent one.
+    /// The monotonic time at which the scheduler started. It is used as the last heartbeat time of
+    /// stores that have not sent a heartbeat yet.
     started_at: Duration,
 }
 
@@ -47,7 +48,7 @@ struct RegionCounts {
     without_quorum: u64,
 }
 
-/// The cluster state that regions are classified against.
+/// The store states and the replica count, which are needed to classify a region's health.
 #[derive(Debug)]
 struct Stores {
     /// The configured number of replicas per region.
@@ -227,8 +228,8 @@ impl Collector for ClusterMetrics {
             let replicas = scheduler.cluster_config()?.value.max_peer_count;
             Ok((stores, replicas, scheduler.schedule_config().clone(), now.monotonic))
         });
-        // The cluster is not bootstrapped yet, or this member is not serving. Failures are reported
-        // elsewhere.
+        // The query fails if the cluster is not bootstrapped yet or this member is not serving.
+        // Scheduler failures are reported by `stop_on_failure`.
         let Some((stores, replicas, config, now)) = result else { return Ok(()) };
         let seen: Vec<(&StoreInfo, Liveness)> = stores
             .iter()

@@ -1,7 +1,7 @@
 //! Logs store state changes, such as joining, disconnecting, reconnecting and decommissioning.
 //!
-//! Once per second, the state of each store is compared with the previous poll. Change detection
-//! ([`StoreWatcher::poll`]) is separate from logging.
+//! Once per second, each store's state is compared with its state at the previous poll. Change
+//! detection ([`StoreWatcher::poll`]) is separate from logging.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -40,8 +40,8 @@ enum StoreEvent {
 /// The store states seen by the previous poll.
 #[derive(Debug, Default)]
 struct StoreWatcher {
-    /// Time of the first poll, which reports no events. It also stands in for the last heartbeat of
-    /// stores that have not sent one.
+    /// Time of the first poll, which reports no events. This time is also used as the last
+    /// heartbeat time of stores that have not sent a heartbeat yet.
     started_at: Option<Duration>,
     stores: BTreeMap<StoreId, (StoreState, Liveness)>,
 }
@@ -90,8 +90,8 @@ impl StoreWatcher {
     }
 }
 
-/// Returns a store's liveness. If the store has sent no heartbeat, the time is measured from
-/// `started_at`, when the scheduler started.
+/// Returns a store's liveness. If the store has sent no heartbeat, the heartbeat age is measured
+/// from `started_at`, the time at which the scheduler started.
 pub(crate) fn store_liveness(
     info: &StoreInfo,
     config: &ScheduleConfig,
@@ -130,7 +130,8 @@ pub(crate) async fn run(scheduler: SchedulerHandle, process: Process) {
             let config = scheduler.schedule_config().clone();
             Ok(Response { value: (stores, config, now.monotonic), after: LogPosition::default() })
         });
-        // This member is not serving. Failures are reported elsewhere.
+        // The call fails if this member is not serving. Scheduler failures are reported by
+        // `stop_on_failure`.
         let Ok((stores, config, now)) = seen.await else { continue };
         for (id, event) in watch.poll(&stores, &config, now) {
             if let Some(info) = stores.iter().find(|info| info.store.id == id) {

@@ -11,8 +11,8 @@ use tls::Security;
 use tonic::Status;
 use types::{ClusterId, Code};
 
-/// Connect timeout. It is short because a failed machine may drop connection attempts instead of
-/// rejecting them.
+/// Connect timeout. It is short because a failed machine may silently drop connection attempts
+/// instead of rejecting them.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fetches the inventory of the store at `address`. If `cluster` is given, the store must belong to

@@ -1,10 +1,11 @@
-//! Disaster recovery for failures that the cluster cannot tolerate on its own. Operators run it
-//! with `tinykv recover`.
+//! Disaster recovery, for failures that the cluster cannot tolerate on its own. An administrator
+//! starts a recovery with `tinykv recover`.
 //!
 //! This module only does I/O. It collects the surviving state from running stores
 //! ([`fetch_inventory`]) or from their disks (`store_server::read_store`), and the `scheduler`
-//! crate computes a plan from that state. Once the operator confirms the plan, [`write_scheduler`]
-//! rebuilds a lost scheduler, or [`RegionsRecovery`] asks the scheduler to recover regions.
+//! crate computes a plan from that state. Once the administrator confirms the plan,
+//! [`write_scheduler`] rebuilds a lost scheduler, or [`RegionsRecovery`] asks the scheduler to
+//! recover regions.
 
 mod inventory;
 pub(crate) mod plan_wire;

@@ -1,10 +1,10 @@
-//! Unsafe recovery of regions that have permanently lost quorum. It runs after an operator has
-//! confirmed the plan.
+//! Unsafe recovery of regions that have permanently lost quorum. Recovery runs after an
+//! administrator has confirmed the plan.
 //!
-//! The scheduler persists only the set of stores that the operator declared failed. Everything else
-//! is derived from that set. While any region lacks a quorum because of failed stores, the leader
-//! builds a plan from the inventories of the surviving stores, executes it, and checks again.
-//! Recovery therefore resumes after a scheduler restart, and an interrupted step is retried.
+//! The scheduler persists only the set of stores that the administrator declared failed. Everything
+//! else is derived from that set. While any region lacks a quorum because of failed stores, the
+//! leader builds a plan from the inventories of the surviving stores, executes the plan, and checks
+//! again. Recovery therefore resumes after a scheduler restart, and an interrupted step is retried.
 
 use std::{
     collections::VecDeque,
@@ -32,8 +32,8 @@ use super::{fetch_inventory, store_commands};
 /// Timeout for an RPC to a store.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Delay before the next round: the first value applies after making progress, and the second while
-/// waiting.
+/// Delays between recovery rounds. The short delay follows a round that made progress, and the long
+/// delay follows a round that only waited.
 const ROUND_DELAYS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 
 /// Maximum number of concurrent inventory requests.
@@ -70,7 +70,8 @@ pub struct Progress {
     pub stages: Vec<Stage>,
 }
 
-/// A recovery plan, along with the stores whose reachability was unexpected.
+/// A recovery plan, plus two lists of problem stores: those that should be running but did not
+/// respond, and those that were declared failed but still respond.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Assessment {
     /// The plan for the regions that have lost quorum.
@@ -96,8 +97,8 @@ struct Inner {
     stages: Mutex<VecDeque<Stage>>,
     /// Wakes the recovery task when a recovery is requested.
     wakeup: Notify,
-    /// Number of recovery requests so far. `done` counts the completed ones, so recovery is idle
-    /// when the two are equal.
+    /// Number of recovery requests so far. `completed` counts the requests that have finished, so
+    /// recovery is idle when the two counters are equal.
     requested: AtomicU64,
     done: AtomicU64,
 }
@@ -124,7 +125,7 @@ impl QuorumRecovery {
     /// as a result.
     ///
     /// # Errors
-    /// Returns `StoreAlive` if one of the stores still responds, and otherwise fails like
+    /// Returns `StoreAlive` if one of the stores still responds. Also returns the errors of
     /// [`plan`](QuorumRecovery::plan). Nothing is changed in either case.
     pub(crate) async fn begin(&self, failed_stores: &[StoreId]) -> Result<(), Error> {
         let assessment = self.plan(failed_stores).await?;
@@ -208,8 +209,8 @@ impl QuorumRecovery {
     /// Repeatedly builds and executes a plan until all regions are recovered.
     async fn recover_regions(&self) -> Result<(), Error> {
         let (short, long) = ROUND_DELAYS;
-        // A key range can briefly appear to have no region while it moves between stores. Create an
-        // empty region only for a gap seen in two consecutive rounds.
+        // A key range can briefly appear to have no region while its region moves between stores.
+        // Create an empty region only if the same gap is seen in two consecutive rounds.
         let mut seen = Vec::new();
         loop {
             let Assessment { plan, unreachable, .. } = self.assess(&[]).await?;
@@ -332,8 +333,8 @@ impl QuorumRecovery {
         Ok(())
     }
 
-    /// Sends a recovery command to a store. A failure on the store's side is returned in the inner
-    /// result, and the next round retries the command.
+    /// Sends a recovery command to a store. The inner result holds any failure on the store's side.
+    /// The next round retries a failed command.
     async fn send_command(
         &self,
         store: StoreId,

@@ -1,4 +1,4 @@
-//! Detects a lost or corrupt scheduler directory, and writes a rebuilt one.
+//! Detects a lost or corrupt scheduler directory, and writes a rebuilt replacement.
 
 use std::{path::Path, sync::Arc};
 
@@ -26,8 +26,9 @@ pub fn write_scheduler(data: &Path, rebuilt: Rebuilt, replicas: usize) -> Result
     Ok(scheduler::create(fs, &data.join("scheduler"), &scheduler)?)
 }
 
-/// Returns a store in the data directory `data` if the scheduler directory next to it is missing.
-/// Bootstrapping a new cluster in that case would hide the loss of the scheduler.
+/// Detects a lost scheduler. If the data directory `data` contains a store but no scheduler
+/// directory, returns the store's ID and cluster ID. Bootstrapping a new cluster in that case would
+/// hide the loss of the scheduler.
 pub(crate) fn find_orphan(
     fs: &dyn Fs,
     data: &Path,
@@ -48,8 +49,7 @@ pub(crate) fn open_error(data: &Path, error: scheduler::Error) -> StartError {
     }
     let data = data.display();
     start.with_remedy(format!(
-        "move {data}/scheduler aside; then restart this member if the other schedulers have a \
-         quorum, or otherwise rebuild it from the stores: tinykv recover scheduler --data {data}"
+        "move {data}/scheduler aside; then restart this member if the other schedulers have a quorum, or else rebuild the scheduler from the stores: tinykv recover scheduler --data {data}"
     ))
 }
 

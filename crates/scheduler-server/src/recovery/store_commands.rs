@@ -19,10 +19,11 @@ pub(super) enum Command {
 }
 
 /// Sends a command to the store at `address`, and returns once the store has started executing it.
-/// `epoch` is the region's current epoch, and `region` is its target state.
+/// `epoch` is the region's current epoch, and `region` is the state that the region should have
+/// afterwards.
 ///
 /// # Errors
-/// Fails if the store does not respond or cannot execute the command at the moment.
+/// Fails if the store does not respond or cannot execute the command right now.
 pub(super) async fn send(
     address: &str,
     cluster: ClusterId,

@@ -1,10 +1,10 @@
 //! The subset of etcd's API that clients use on PD's port: `KV/Range` and `KV/Put` for a single
 //! key, and `Cluster/MemberList`.
 //!
-//! Every ten seconds, client-go and TinySQL read a TiDB key that holds the oldest timestamp at
-//! which transactions may read. They stop serving reads if that lookup keeps failing. Older GC
-//! workers write the key. Here the key maps to the scheduler's txn safe point, and no other key
-//! exists.
+//! TiDB keeps the oldest timestamp at which transactions may read in an etcd key. client-go and
+//! TinySQL read this key every ten seconds, and stop serving reads if the lookup keeps failing.
+//! Older GC workers write the key. In tinykv the key maps to the scheduler's txn safe point, and no
+//! other key exists.
 
 use proto::{
     etcdserverpb::{
@@ -68,8 +68,8 @@ impl Kv for EtcdService {
             let safe_point = match state {
                 Ok(state) => state.txn_safe_point.0,
                 Err(Error::NotBootstrapped) => 0,
-                // A follower returns its local value. The value may be stale, and so lower than the
-                // leader's, which is harmless here.
+                // A follower returns its local GC safe point. That value may be lower than the
+                // leader's txn safe point, which is harmless here.
                 Err(Error::NotLeader { .. }) => {
                     let known = scheduler.inspect(|member| member.state().gc_safe_point());
                     known.map_err(status)?.map_or(0, |known| known.value.0)

@@ -132,8 +132,8 @@ impl Keyspace for KeyspaceService {
     }
 }
 
-/// An ID that matches no keyspace. It is used for `KeyspaceIdentity` lookups, which belong to the
-/// unsupported API V3.
+/// An ID that matches no keyspace. Requests that use a `KeyspaceIdentity` are mapped to this ID,
+/// because they belong to API V3, which is not supported.
 const NO_KEYSPACE: u32 = u32::MAX;
 
 fn to_proto(keyspace: &scheduler::Keyspace) -> keyspacepb::KeyspaceMeta {

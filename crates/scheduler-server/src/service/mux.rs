@@ -97,8 +97,8 @@ impl SchedulerMux {
     }
 }
 
-/// The startup gate of a scheduler's port. Until the process has joined a group, the gate reports
-/// that it has no cluster and rejects all other requests. Clones share state.
+/// The startup gate of a scheduler's port. Until the process has joined a group, the gate responds
+/// to `Introduce` calls with no cluster ID and rejects all other requests. Clones share state.
 #[derive(Clone, Debug)]
 pub(crate) struct SchedulerGate(Arc<SchedulerServices>);
 
@@ -136,7 +136,7 @@ impl Service<Request<Incoming>> for SchedulerGate {
         }
         match service_of(&request) {
             "tinykv.internal.Members" => Either::Left(self.0.joining.clone().call(request)),
-            // Same message as PD.
+            // PD returns the same message while it is starting.
             _ if is_grpc(&request) => {
                 let status = Status::unavailable("server not started");
                 Either::Right(ready(Ok(status.into_http())))

@@ -1,5 +1,5 @@
-//! The `tinykv.internal.RegionsRecovery` service, through which an operator declares stores failed
-//! and recovers their regions.
+//! The `tinykv.internal.RegionsRecovery` service, through which an administrator declares stores
+//! failed and recovers their regions.
 
 use proto::internal::{
     RecoveryBegun, RecoveryPlan, RecoveryProgress, ShowRecovery, StoresLost,

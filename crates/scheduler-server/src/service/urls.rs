@@ -9,7 +9,8 @@ use proto::{etcdserverpb::MemberListResponse, pdpb::GetMembersResponse};
 use rpc::net::acceptor::Caller;
 use serde_json::Value;
 
-/// Rewrites the URLs in a `GetMembers` response. `extensions` are those of the request.
+/// Rewrites the URLs in a `GetMembers` response. `extensions` are the request's extensions, which
+/// show whether it arrived over TLS.
 pub(crate) fn rewrite_members(extensions: &Extensions, response: &mut GetMembersResponse) {
     if extensions.get::<Caller>().is_none() {
         return;

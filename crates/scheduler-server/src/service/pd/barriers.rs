@@ -1,11 +1,11 @@
 //! Authorization for GC barriers (service safe points).
 //!
-//! In a cluster with roles, a barrier belongs to the certificate name that set it. Only that name
-//! and admins may move or remove it.
+//! In a cluster with roles, a barrier belongs to the certificate name that set it. Only admins and
+//! callers with that name may move or remove the barrier.
 //!
 //! The owner is stored as a second barrier, the *owner record*, which has the maximum timestamp and
-//! therefore never blocks GC. This needs no new log format, and older schedulers replicate and
-//! expire the record like any other barrier.
+//! therefore never blocks GC. Owner records need no new log format, and older schedulers replicate
+//! and expire them like any other barrier.
 
 use rpc::{auth::Role, net::acceptor::Caller};
 use scheduler::{Error, Now, Response, Scheduler, ServiceSafePoint};
@@ -17,8 +17,8 @@ use super::PdService;
 /// The service ID under which older clients advance the txn safe point.
 pub(super) const GC_WORKER: &[u8] = b"gc_worker";
 
-/// The name prefix of owner records. It is followed by a hash of the barrier ID and by the owner's
-/// name.
+/// The name prefix of owner records. The rest of a record's name is a hash of the barrier ID,
+/// followed by the owner's name.
 const OWNER_RECORD: &str = "tinykv-owner/";
 
 /// The name prefix of the barriers that backups set.
@@ -34,7 +34,7 @@ pub(super) fn caller_of<Q>(request: &Request<Q>) -> Option<Caller> {
     request.extensions().get::<Caller>().filter(|caller| caller.has_limits()).cloned()
 }
 
-/// Returns the prefix of the owner record's name for the barrier `id`.
+/// Returns the name prefix of the owner record that belongs to the barrier `id`.
 fn record_prefix(id: &[u8]) -> Vec<u8> {
     format!("{OWNER_RECORD}{:016x}/", txn::deadlock::key_hash(id)).into_bytes()
 }
@@ -121,13 +121,13 @@ impl BarrierChange<'_> {
             Some(record) => {
                 Some(String::from_utf8_lossy(&record.service[record_prefix(self.id).len()..]))
             }
-            // A barrier created before roles were enabled has no owner. Its service must still be
-            // able to advance it.
+            // A barrier created before roles were enabled has no owner record. The service that set
+            // it must still be able to advance it, so only backup barriers are protected.
             None => self.id.starts_with(BACKUP).then(|| "a backup".into()),
         };
         match owner {
             None => Ok(self.ttl_seconds),
-            // Any writer may extend a barrier, so that a backup can be resumed with another
+            // Any writer may extend a barrier's TTL, so that a backup can be resumed with another
             // certificate.
             Some(_) if self.ttl_seconds > 0 && self.at == barrier.safe_point => {
                 Ok(self.ttl_seconds.max(barrier.ttl_seconds))
@@ -143,7 +143,7 @@ impl BarrierChange<'_> {
     }
 
     /// Writes an owner record with the same TTL as the barrier, and removes the records of barriers
-    /// that no longer exist. The caller must wait until these changes are durable.
+    /// that no longer exist. The RPC must not respond until these changes are durable.
     fn update_owner_records(
         &self,
         scheduler: &mut Scheduler,
@@ -169,7 +169,8 @@ impl BarrierChange<'_> {
         }
         let barrier = self.find(&after).filter(|(barrier, _)| !is_owner_record(barrier));
         if let Some(((barrier, _), record)) = barrier.zip(record) {
-            // A barrier in its last second has a TTL of zero, which would remove the record.
+            // A barrier that expires within a second reports a TTL of zero. Writing the record with
+            // a TTL of zero would remove it.
             let ttl_seconds = barrier.ttl_seconds.max(1);
             let _ =
                 scheduler.update_service_safe_point(now, &record, ttl_seconds, TimeStamp::MAX)?;

@@ -1,11 +1,12 @@
 //! PD's GC RPCs, which manage the txn safe point, the GC safe point and GC barriers. See
 //! `scheduler/gc_state.rs` for their definitions.
 //!
-//! GC state is cluster-wide, and keyspaces have none of their own. A keyspace-scoped request that
-//! reads state or sets a barrier applies to the whole cluster. A request that advances the safe
+//! GC state is cluster-wide, and keyspaces have none of their own. If a keyspace-scoped request
+//! reads state or sets a barrier, it applies to the whole cluster. A request to advance the safe
 //! point of a single keyspace is rejected, as in PD.
 //!
-//! Safe points never move backwards, so no caller may advance one past the current timestamp.
+//! A safe point can never move backwards, so advancing it too far could not be undone. Callers
+//! therefore cannot advance a safe point past the current timestamp.
 
 use proto::pdpb::{self, keyspace_scope::Keyspace};
 use scheduler::{Error, GcState, Now, SafePointAdvance, Scheduler, ServiceSafePoint};
@@ -151,7 +152,8 @@ impl PdService {
         self.check(&request.header)?;
         let (id, at) = (&request.service_id[..], TimeStamp(request.safe_point));
         let change = BarrierChange { caller, id, ttl_seconds: request.ttl, at };
-        // A barrier at a future timestamp is harmless, because it does not block GC.
+        // Only the GC worker's request advances the txn safe point. Other services set a barrier,
+        // which is harmless at a future timestamp because it does not block GC.
         let checked = if id == GC_WORKER { self.check_not_future(at).await } else { Ok(()) };
         let smallest = self.change_barrier(change, |scheduler, now, ttl| {
             checked?;
@@ -174,8 +176,7 @@ impl PdService {
             return Ok(());
         }
         let detail = format!(
-            "cannot move a safe point to {target}: that is in the future, and the current \
-             timestamp is {now}"
+            "cannot move a safe point to {target}: the target is in the future (the current timestamp is {now})"
         );
         Err(Error::Invalid { detail })
     }
@@ -206,8 +207,8 @@ impl PdService {
         self.split_invalid_in_header(advanced.await)
     }
 
-    /// Splits a result into a response header and a payload. Unlike in PD's older RPCs, an invalid
-    /// request is reported in the header instead of as a gRPC status.
+    /// Splits a result into a response header and a payload, and reports an invalid request in the
+    /// header. PD's GC state RPCs behave this way, while its older RPCs return a gRPC status.
     fn split_invalid_in_header<T: Default>(
         &self,
         result: Result<T, Error>,

@@ -1,14 +1,15 @@
-//! Region heartbeat streams. Each store has one stream, which carries its heartbeats in and
-//! operator steps out.
+//! Region heartbeat streams. Each store has one stream, over which it sends heartbeats and receives
+//! operator steps.
 //!
 //! The two directions are independent. Heartbeats are processed in stream order and are not
 //! acknowledged. Responses (operator steps and errors) go into a bounded queue and are dropped when
-//! it is full. That is safe because a step is resent until a heartbeat shows that it has completed.
+//! the queue is full. Dropping a step is safe because the step is resent until a heartbeat shows
+//! that it has completed.
 //!
-//! Invariant: a store has at most one stream. A stream is bound to a store by its first heartbeat,
-//! and a newer stream from the same store closes it. A store without leaders identifies itself by
-//! first sending a heartbeat with no region. When a stream ends without being replaced, the
-//! scheduler therefore knows immediately that the store may be down.
+//! Invariant: a store has at most one stream. The first heartbeat binds a stream to its store, and
+//! the store's previous stream is then closed. A store without leaders identifies itself by sending
+//! a heartbeat with no region. When a stream ends without being replaced, the scheduler therefore
+//! knows immediately that the store may be down.
 
 use std::{
     collections::BTreeMap,
@@ -91,8 +92,8 @@ impl StreamGuard {
             None => {}
         }
         inner.by_store.insert(store, Arc::clone(&self.sender));
-        // Notify the scheduler while holding the lock, here and in `drop`, so that it sees streams
-        // opening and closing in the right order.
+        // Notify the scheduler while holding the lock, here and in `drop`, so that the scheduler
+        // sees streams open and close in the right order.
         self.update_scheduler(move |scheduler| scheduler.store_stream_opened(store));
     }
 
@@ -129,8 +130,9 @@ impl StreamSender {
 impl PdService {
     /// Serves a store's heartbeat stream, and returns the response stream.
     ///
-    /// The response stream ends when the request stream ends, when a newer stream replaces it, or
-    /// at the first invalid request. In the last case, the final item is that request's error.
+    /// The response stream ends when the request stream ends or when the store opens a newer
+    /// stream. It also ends at the first invalid request, with that request's error as the final
+    /// item.
     pub(crate) fn serve_heartbeats(
         &self,
         reports: BoxStream<pdpb::RegionHeartbeatRequest>,
@@ -142,8 +144,8 @@ impl PdService {
         Box::pin(ReceiverStream::new(responses))
     }
 
-    /// Sends operator steps to the stores of their region leaders, without waiting for the next
-    /// heartbeat.
+    /// Sends each operator step to the store that hosts the region's leader, without waiting for
+    /// the next heartbeat.
     ///
     /// # Errors
     /// Fails if this member is not the leader or has stopped.
@@ -171,7 +173,8 @@ impl PdService {
             let result = tokio::select! {
                 result = results.next() => result,
                 () = sender.queue.closed() => break None,
-                // Stores then find the new leader and report all their regions to it.
+                // This member lost leadership. The error makes the store find the new leader and
+                // report all its regions there.
                 error = &mut deposed => break Some(Err(status(error))),
                 () = sender.replaced.notified() => {
                     break Some(Err(Status::aborted("heartbeat stream replaced by a newer stream from the same store")));
@@ -190,7 +193,7 @@ impl PdService {
     }
 
     /// Submits one heartbeat immediately. The returned future yields the response, if any, once the
-    /// state behind it is durable. An `Err` holds the final item of the stream.
+    /// state that the response depends on is durable. An `Err` holds the final item of the stream.
     fn process_heartbeat(
         &self,
         report: Result<pdpb::RegionHeartbeatRequest, Status>,

@@ -1,7 +1,7 @@
 //! Region lookups, served by the leader or, if the client allows it, by a follower.
 //!
-//! A follower knows only committed state and may lack recent updates. If its result is incomplete,
-//! it returns an error that makes the client retry on the leader.
+//! A follower knows only committed state and may lack recent updates. If a follower's result is
+//! incomplete, the follower returns an error that makes the client retry on the leader.
 
 use std::sync::Arc;
 
@@ -57,7 +57,7 @@ impl PdService {
         }
     }
 
-    /// Looks up regions in this member's state, even if it is a follower.
+    /// Looks up regions in this member's local state, even if this member is a follower.
     pub(super) async fn find_locally<T: Lookup>(
         &self,
         find: impl Fn(&Scheduler) -> Result<Response<T>, Error> + Send + 'static,

@@ -17,7 +17,8 @@ use crate::members::DIAL_TIMEOUT;
 /// Timeout for a member to confirm that it is the leader.
 const LEADER_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Delay before asking an unconfirmed leader again. A leader change ends the delay early.
+/// Delay before retrying when the presumed leader did not confirm its leadership. A leader change
+/// ends the delay early.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A cached channel to the leader, along with the leader's address.
@@ -55,9 +56,9 @@ impl Member {
 }
 
 impl PdService {
-    /// Returns all members and the leader, waiting up to `max_wait` for a leader that confirms its
-    /// own leadership. Clients may give up if they are sent to a member that has just died, or that
-    /// has restarted and is no longer the leader.
+    /// Returns all members and the leader. Waits up to `max_wait` for the leader to confirm its
+    /// leadership, because clients may give up if they are sent to a stale leader. The known leader
+    /// is stale if it has just died, or has restarted as a follower.
     pub(crate) async fn members_within(&self, max_wait: Duration) -> Result<Members, Status> {
         let mut leadership = self.scheduler.leadership();
         let found = timeout(max_wait, async {
@@ -83,7 +84,7 @@ impl PdService {
     }
 
     /// Asks a member whether it is the leader. A member that is not the leader may delay its
-    /// response until one is elected.
+    /// response until a leader is elected.
     async fn confirm_leader(&self, member: &Member) -> bool {
         let Ok(channel) = self.channel(&member.client_address) else { return false };
         let mut client = PdClient::new(channel);
@@ -92,7 +93,7 @@ impl PdService {
         response.get_ref().leader.as_ref().is_some_and(|leader| leader.member_id == member.id)
     }
 
-    /// Returns a channel to the leader at `address`, reusing the cached one if possible.
+    /// Returns a channel to the leader at `address`, reusing the cached channel if possible.
     ///
     /// # Errors
     /// Returns an error message if `address` is invalid.
@@ -109,8 +110,8 @@ impl PdService {
         Ok(channel)
     }
 
-    /// Returns the members according to this member's state. The details come from replicated
-    /// state, so every member reports them identically.
+    /// Returns the members and the leader according to this member's local state. Names and
+    /// addresses come from the replicated member list, so every member reports the same values.
     pub(crate) fn members(&self) -> Result<Members, Status> {
         let known = self.scheduler.inspect(|core| {
             let members = core.state().members().values().map(|member| Member {

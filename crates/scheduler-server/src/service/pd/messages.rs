@@ -9,7 +9,8 @@ use scheduler::{Error, Now, RegionInfo, Scheduler, StoreInfo, StoreState, StoreS
 use tonic::Status;
 use types::{KeyRange, RegionId, StoreId, TimeStamp};
 
-/// Looks up regions by key, by previous key and by ID. Each region appears once in the response.
+/// Looks up the regions that contain `keys`, the regions that precede those containing `prev_keys`,
+/// and the regions with the given `ids`. Each region appears once in the response.
 pub(super) fn query_regions(
     scheduler: &Scheduler,
     request: &pdpb::QueryRegionRequest,
@@ -93,7 +94,7 @@ pub(super) fn covers_ranges(
     })
 }
 
-/// Converts a region heartbeat. Returns `None` if it has no region.
+/// Converts a region heartbeat. Returns `None` if the heartbeat has no region.
 pub(super) fn region_info_from_proto(report: pdpb::RegionHeartbeatRequest) -> Option<RegionInfo> {
     let down =
         |down: &pdpb::PeerStats| Some((convert::peer(down.peer.as_ref()?), down.down_seconds));
@@ -172,8 +173,9 @@ pub(super) fn region_response(info: &RegionInfo) -> pdpb::RegionResponse {
     pdpb::RegionResponse { region, leader, down_peers, pending_peers, buckets }
 }
 
-/// Rejects a store address that cannot be dialled, since it would be given to every client.
-/// Embedded stores, which run in the scheduler's process, have a name instead of an address.
+/// Rejects a store address that cannot be dialled, because the scheduler gives the address to every
+/// client. Embedded stores are exempt: they run in the scheduler's process and have a name instead
+/// of an address.
 pub(crate) fn check_address(store: &metapb::Store) -> Result<(), Status> {
     if store.address.starts_with("embedded-store-") {
         return Ok(());

@@ -51,8 +51,8 @@ pub(crate) struct PdService {
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
-/// Converts a scheduler error to a gRPC status. Like PD, it returns most errors as UNKNOWN with a
-/// message, to which it appends the tinykv error code.
+/// Converts a scheduler error to a gRPC status. As in PD, most errors become UNKNOWN with a
+/// message. The tinykv error code is appended to the message.
 pub(crate) fn status(error: Error) -> Status {
     match error.class() {
         types::ErrorClass::Fatal => {
@@ -64,8 +64,8 @@ pub(crate) fn status(error: Error) -> Status {
     }
 }
 
-/// Returns PD's header error type for `error`. Errors that map to `Unknown` are reported as a gRPC
-/// status, or as the message of an UNKNOWN header error.
+/// Returns the error type that PD puts in the response header for `error`. Returns `Unknown` if PD
+/// has no specific type, in which case callers usually return a gRPC status instead.
 fn error_type(error: &Error) -> pdpb::ErrorType {
     match error {
         Error::NotBootstrapped => pdpb::ErrorType::NotBootstrapped,
@@ -131,8 +131,8 @@ impl PdService {
     }
 
     /// Like `requests`, but ends the stream with `NotLeader` when the process drains, because a
-    /// request in flight may never get a response. Go clients report a clean end of stream as
-    /// `io.EOF`, which makes TinySQL close its user's connection.
+    /// request in flight may never get a response. Without the error, Go clients would report the
+    /// end of the stream as `io.EOF`, and TinySQL would then close its user's connection.
     fn requests_until_drain_error<T: Send + 'static>(
         &self,
         request: Request<Streaming<T>>,
@@ -150,6 +150,7 @@ impl PdService {
         if cluster_id == self.cluster_id.0 {
             return Ok(());
         }
+        // The message is copied from PD.
         Err(Status::failed_precondition(format!(
             "mismatch cluster id, need {} but got {cluster_id}",
             self.cluster_id
@@ -164,8 +165,8 @@ impl PdService {
         Some(pdpb::ResponseHeader { cluster_id: self.cluster_id.0, error: None })
     }
 
-    /// Runs `call` on the scheduler core, and waits until the state behind its result is durable.
-    /// Converts every error to a gRPC status.
+    /// Runs `call` on the scheduler core, and waits until the state that the result depends on is
+    /// durable. Converts every error to a gRPC status.
     async fn run<T: Send + 'static>(
         &self,
         call: impl FnOnce(&mut Scheduler, Now) -> Result<scheduler::Response<T>, Error> + Send + 'static,
@@ -173,8 +174,8 @@ impl PdService {
         self.scheduler.run(call).await.map_err(status)
     }
 
-    /// Builds a response header. Errors that PD reports in the header are put there, and all others
-    /// are returned as a gRPC status.
+    /// Builds a response header for `result`. If PD has a header error type for the error, the
+    /// error goes in the header. Any other error is returned as a gRPC status.
     fn header_of(&self, result: Result<(), Error>) -> Result<Option<pdpb::ResponseHeader>, Status> {
         let Err(error) = result else { return Ok(self.header()) };
         match error_type(&error) {
@@ -221,8 +222,8 @@ impl PdService {
         request: pdpb::QueryRegionRequest,
     ) -> Result<pdpb::QueryRegionResponse, Status> {
         self.check(&request.header)?;
-        // Clients open this stream to any member, and fall back to the leader if that member's view
-        // is incomplete.
+        // Clients open this stream to any member. They retry on the leader if the member they chose
+        // has an incomplete view.
         let (header, response) =
             self.find_locally(move |scheduler| query_regions(scheduler, &request)).await?;
         Ok(pdpb::QueryRegionResponse { header, ..response })

@@ -1,4 +1,4 @@
-//! PD's RPC handlers. Those that need more than one scheduler call are in the sibling modules.
+//! PD's RPC handlers. Handlers that need more than one scheduler call are in the sibling modules.
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ use crate::service::urls;
 /// How long `GetMembers` waits for a leader to be elected. client-go times out after 3 s.
 const LEADER_WAIT_MAX: Duration = Duration::from_millis(2500);
 
-/// Implements RPCs whose handlers are in other files. `(into_inner)` passes the message without the
-/// request's metadata.
+/// Implements RPCs by delegating to handlers in other files. A handler marked `(into_inner)`
+/// receives only the message, without the request's metadata.
 macro_rules! delegate {
     ($($rpc:ident($request:ident) -> $response:ident = $handler:ident $(($unwrap:ident))?;)*) => {$(
         async fn $rpc(&self, request: Request<pdpb::$request>) -> RpcResult<pdpb::$response> {
@@ -56,8 +56,8 @@ impl Pd for PdService {
     }
 
     /// Returns the members and the leader. The header is not checked, because clients use this call
-    /// to learn the cluster ID. Many clients give up, and some crash, if the response has no leader
-    /// or a dead one.
+    /// to learn the cluster ID. The call waits for a live leader, because many clients give up or
+    /// crash if the response names no leader or a dead one.
     async fn get_members(
         &self,
         request: Request<pdpb::GetMembersRequest>,
@@ -260,8 +260,8 @@ impl Pd for PdService {
         &self,
         request: Request<Streaming<pdpb::RegionHeartbeatRequest>>,
     ) -> RpcResult<BoxStream<pdpb::RegionHeartbeatResponse>> {
-        // A store treats a successfully opened stream as acceptance, so a follower must reject the
-        // call instead of ending the stream later.
+        // A store treats a successfully opened stream as proof that it has found the leader. A
+        // follower must therefore reject the call instead of ending the stream later.
         self.scheduler.check_leader().map_err(status)?;
         let reports = self.requests(request);
         Ok(Response::new(end_after_error(self.serve_heartbeats(reports))))
@@ -326,7 +326,7 @@ impl Pd for PdService {
         let (header, regions) =
             self.find(&metadata, move |scheduler| scheduler.scan_regions(&range, limit)).await?;
         // Return the regions in all three fields, because different client versions read different
-        // ones.
+        // fields.
         Ok(Response::new(pdpb::ScanRegionsResponse {
             header,
             region_metas: regions
@@ -421,8 +421,9 @@ impl Pd for PdService {
                     ..pdpb::ScatterRegionResponse::default()
                 }));
             };
-            // Clients scatter the regions on both sides of a split key, so it is enough for either
-            // bound to be within the caller's prefix.
+            // After a split, clients scatter the regions on both sides of the split key. It is
+            // therefore enough that the region's start key or end key is within the caller's
+            // prefix.
             let KeyRange { start, end } = &found.region.range;
             self.check_bounds(caller.as_ref(), |has| has(start) || has(end)).await?;
         }
@@ -456,7 +457,7 @@ impl Pd for PdService {
         Ok(Response::new(pdpb::GetOperatorResponse { header, region_id, ..Default::default() }))
     }
 
-    /// Always returns false, because snapshot recovery is not supported. TiKV calls this at
+    /// Always returns false, because snapshot recovery is not supported. TiKV calls this RPC at
     /// startup.
     async fn is_snapshot_recovering(
         &self,
@@ -479,7 +480,8 @@ fn end_after_error<T: Send + 'static>(
     }))
 }
 
-/// Converts a scan limit for the core, where 0 means no limit. Negative limits also mean no limit.
+/// Converts a request's scan limit to the core's form, in which 0 means no limit. A negative limit
+/// also means no limit.
 fn scan_limit(limit: i32) -> usize {
     usize::try_from(limit).unwrap_or(0)
 }

@@ -25,7 +25,7 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration
 struct SplitProgress {
     /// The regions that already start at one of the split keys.
     done: Vec<RegionId>,
-    /// Number of split keys that do not start a region yet.
+    /// Number of split keys at which no region starts yet.
     missing: usize,
 }
 
@@ -124,15 +124,16 @@ impl PdService {
         Ok(pdpb::SplitAndScatterRegionsResponse {
             header,
             split_finished_percentage: progress.percentage(),
-            // There is nothing to wait for, because the balance schedulers spread these regions
+            // Report scattering as finished, because the balance schedulers spread the new regions
             // like any others.
             scatter_finished_percentage: 100,
             regions_id: progress.regions(),
         })
     }
 
-    /// Rejects a caller that is restricted to a key prefix unless `is_allowed` returns true.
-    /// `is_allowed` receives a predicate that tests whether a region bound is within the prefix.
+    /// Checks a request against the caller's key prefix. Calls `is_allowed` with a predicate that
+    /// tests whether a region boundary is within the prefix, and rejects the request if
+    /// `is_allowed` returns false. Callers that are not restricted to a prefix always pass.
     pub(super) async fn check_bounds(
         &self,
         caller: Option<&Caller>,
@@ -170,7 +171,8 @@ impl PdService {
     }
 }
 
-/// Checks which keys already start a region, and creates split operators for the remaining keys.
+/// Checks which keys are already region start keys, and creates split operators for the remaining
+/// keys.
 fn begin_splits(
     scheduler: &mut Scheduler,
     keys: &BTreeSet<Bytes>,
@@ -191,7 +193,8 @@ fn begin_splits(
     }
     for (region, mut keys) in keys_by_region {
         keys.truncate(SPLIT_REGIONS_MAX as usize);
-        // This fails while the region has another operator. The next attempt retries it.
+        // Adding the operator fails while the region has another operator. The next attempt tries
+        // again.
         let _ = scheduler.add_operator(region, Change::Split { keys });
     }
     Ok(scheduler::Response { value: found, after: LogPosition::default() })

@@ -1,4 +1,4 @@
-//! RPCs with which operators read and raise the cluster's feature level.
+//! RPCs with which administrators read and raise the cluster's feature level.
 
 use proto::internal;
 use tonic::Status;

@@ -57,7 +57,7 @@ impl Placement for PlacementService {
                 Err(error) => return Err(error),
             };
             // The key mode and the feature level are durable at the same log position as the API
-            // mode.
+            // mode, so waiting for that position covers all three.
             let scheduler::Response { value: api_mode, after } = scheduler.api_mode_response();
             let value = (api_mode, scheduler.is_api_mode_open(), key_mode, level);
             Ok(scheduler::Response { value, after })

@@ -1,7 +1,7 @@
 //! The scheduler's side of store registration.
 //!
 //! Before registering a store, the scheduler probes both the address that the store advertises and
-//! its previous address. The core then decides based on the results (see
+//! the store's previous address. The core uses the probe results to accept or reject the store (see
 //! [`scheduler::JoinRequest`]).
 
 use client::dial;
@@ -30,8 +30,8 @@ impl PlacementService {
         };
         check_address(&store)?;
         if let Some(request) = request.api_mode.map(known_api_mode).transpose()? {
-            // The store has already requested its mode, but a reservation of v1 does not survive a
-            // leader change.
+            // The store has already requested its API mode, but request it again. A choice of v1 is
+            // kept only in the leader's memory, so a leader change loses it.
             let cluster = self.own.choose_api_mode(request).await.map_err(status)?;
             if cluster != request {
                 return Err(status(Error::ApiModeMismatch { cluster, request }));
