@@ -1,4 +1,4 @@
-//! Starts and stops one process of a cluster, which runs a scheduler, a store or both.
+//! Starts and stops a server process, which runs a scheduler, a store or both.
 //!
 //! [`Server::start`] binds the sockets first, so that a port conflict fails early. It then opens
 //! the scheduler's state and the store's engine, registers the store, and starts the services. If

@@ -66,16 +66,16 @@ fn check_data_dir(config: &Config) -> Result<(), StartError> {
     }
 }
 
-/// A running server. Dropping it stops it immediately, while [`Server::shutdown`] stops it
-/// gracefully.
+/// A running server. [`Server::shutdown`] stops the server gracefully, while dropping the value
+/// stops the server immediately.
 #[derive(Debug)]
 pub struct Server {
     ready: Ready,
     process: Process,
     /// All listener and background tasks, in no particular order.
     tasks: JoinSet<()>,
-    /// The task that reloads certificates and logs warnings about them. It runs until it is
-    /// dropped.
+    /// The task that reloads certificates and logs warnings about them. The task runs until this
+    /// `JoinSet` is dropped.
     monitor: JoinSet<()>,
     schedulers: Vec<SchedulerNode>,
     stores: Vec<StoreNode>,
@@ -86,13 +86,13 @@ impl Server {
     /// remote and unreachable, the stores wait for it indefinitely. Drop the future to cancel the
     /// wait.
     ///
-    /// This future and that of [`Server::shutdown`] are boxed, so that each calling crate does not
-    /// compile the store's startup code again.
+    /// This function and [`Server::shutdown`] return boxed futures, so that the code behind them is
+    /// not compiled again in every calling crate.
     ///
     /// # Errors
-    /// Fails if a port is in use, or if a setting conflicts with the one that the cluster was
+    /// Fails if a port is in use, or if a setting differs from the value that the cluster was
     /// created with. Also fails if the data directory is locked, is corrupt, has a newer format or
-    /// belongs to something else. Nothing is left running after a failure.
+    /// belongs to another node or cluster. Nothing is left running after a failure.
     pub fn start(config: Config, roles: Roles) -> BoxFuture<'static, Result<Server, StartError>> {
         Server::start_with(config, roles, ApiModeSource::Setting)
     }

@@ -26,7 +26,8 @@ impl Site {
         Site { root: tempfile::tempdir().unwrap(), port }
     }
 
-    /// Returns the scheduler address on `host`.
+    /// Returns the scheduler address for host number `host`, which becomes the last byte of the IP
+    /// address.
     pub(crate) fn address(&self, host: u8) -> String {
         let [.., high, low] = std::process::id().to_be_bytes();
         format!("127.{}.{low}.{host}:{}", high | 128, self.port)
@@ -131,7 +132,8 @@ async fn nodes_can_swap_addresses() {
     connect().await.unwrap().raw().put("key", "before").await.unwrap();
     stop(servers).await;
 
-    // The members find each other using only the recorded addresses.
+    // No addresses are configured, so the members must find each other by probing the addresses in
+    // the member list.
     let servers = site.start(&[2, 3, 1], Roles::ALL, |_, _| {}).await;
     wait_until_settled(&servers).await;
     let client = connect().await.unwrap();
@@ -156,8 +158,8 @@ async fn ignores_other_cluster_at_old_addresses() {
     old.raw().put("key", "before").await.unwrap();
     stop(servers).await;
 
-    // Start another cluster at the old addresses. Its first member has the same member ID as the
-    // original cluster's.
+    // Start another cluster at the old addresses. The first members of the two clusters have the
+    // same member ID.
     let other_site = Site::new(2404);
     let others = other_site.start_listed(&[1, 2, 3], SCHEDULER).await;
     let other = wait_until_settled(&others).await;
@@ -170,7 +172,7 @@ async fn ignores_other_cluster_at_old_addresses() {
     assert_eq!(client.raw().get("key").await.unwrap().unwrap(), "before");
     assert_eq!(old.timestamp().await.unwrap_err().code(), types::Code::ClusterMismatch);
 
-    // A client that also knows a current address skips the other cluster.
+    // A client that knows both an old address and a current address skips the other cluster.
     let both = Scheduler::new(site.addresses(&[1, 11]), Duration::from_secs(60)).unwrap();
     assert!(
         both.of_cluster(cluster).is_bootstrapped(Default::default()).await.unwrap().bootstrapped

@@ -1,5 +1,5 @@
-//! Tests that the first store of an empty cluster chooses the API mode, unless a scheduler is
-//! configured with one.
+//! Tests that the first store of an empty cluster chooses the API mode, unless a scheduler has a
+//! configured API mode.
 
 use client::{Client, KeyLayout, Options};
 use engine::data_dir;
@@ -62,7 +62,8 @@ async fn first_store_chooses_mode_and_restart_keeps_it() {
         let other = if api == ApiMode::V2 { ApiMode::V1 } else { ApiMode::V2 };
         let rejected = store(&site, 12, Some(other)).await.unwrap_err();
         assert_eq!(rejected.code(), Code::DataDirMismatch, "{rejected}");
-        // Following the remedy works without clearing the data directory.
+        // The error's remedy is to unset `storage.api`. That must work without clearing the data
+        // directory.
         assert!(rejected.remedy().contains("remove storage.api"), "{}", rejected.remedy());
         let second = store(&site, 12, None).await.unwrap();
         assert_eq!([mode_of(&first), mode_of(&second)], [api; 2]);

@@ -34,8 +34,8 @@ use crate::encrypted::{DAY, TIMEOUT, TestCa, assert_reads_and_writes, config, to
 /// The roles in ascending order. Each role includes the permissions of the preceding ones.
 const ROLES: [&str; 4] = ["read", "write", "admin", "peer"];
 
-/// Starts a cluster whose roles file has an entry for the node, one client name per role, and the
-/// lines in `extra_roles`.
+/// Starts a cluster with a roles file. The file has an entry for the node, one client per role that
+/// is named after the role, and the lines in `extra_roles`.
 async fn with_roles(
     authority: &TestCa,
     extra_roles: &str,
@@ -96,7 +96,7 @@ async fn request(security: &Security, port: &str, request_line: &str) -> Outcome
     };
     match response.status {
         403 => Outcome::RoleMissing,
-        400 if response.body.contains("takes TLS only") => Outcome::Plaintext,
+        400 if response.body.contains("requires TLS") => Outcome::Plaintext,
         status => {
             let route_exists =
                 status != 405 && (status != 404 || request_line.contains(UNKNOWN_ID));
@@ -106,7 +106,8 @@ async fn request(security: &Security, port: &str, request_line: &str) -> Outcome
     }
 }
 
-/// A service, some of its methods, and the index in [`ROLES`] of the role that they require.
+/// A row of the documented role table: a service, some of its methods, and the role that those
+/// methods require, as an index into [`ROLES`].
 type Row = (String, Vec<String>, usize);
 
 /// Parses the table of required roles in `docs/reference/authorization.md`.
@@ -189,8 +190,9 @@ async fn every_endpoint_requires_its_documented_role() {
         CertificateFiles { ca: ca.clone(), ..theirs.issue("peer", Purpose::Client, today()) };
     let expired = today().start - DAY..today().start;
     let with = |files: CertificateFiles| Security::open(files).unwrap();
-    // Each caller has a label, TLS settings, and either the rank of its role or the outcome that
-    // all of its requests should have.
+    // Each entry holds a label, the caller's TLS settings and the caller's access. The access is
+    // either the index of the caller's role in `ROLES`, or the outcome expected for all its
+    // requests.
     let mut callers = vec![
         ("plain text", Security::default(), Err(Outcome::Plaintext)),
         ("none", with(CertificateFiles { ca, ..Default::default() }), Err(Outcome::NoConnection)),
@@ -273,7 +275,7 @@ async fn client_is_limited_to_its_role_and_prefix() {
         let reader = client("read", batch).await.unwrap();
         let error = reader.raw().put("orders/1", "x").await.unwrap_err();
         assert_eq!(error.code(), Code::RoleMissing, "{error}");
-        assert_eq!(error.to_string(), "this needs the role write, and read has read");
+        assert_eq!(error.to_string(), "permission denied: role write is required, but the role of read is read");
 
         let orders = client("orders", batch).await.unwrap();
         assert_reads_and_writes(&orders, "orders/1").await;
@@ -359,8 +361,8 @@ async fn forwarded_call_is_authorized_as_original_sender() {
     let extra_roles = "orders = \"write orders/\"\n";
     let server = with_roles(&authority, extra_roles, |config| config.node.stores = 2).await;
     let stores = server.ready().store_addresses;
-    // For `BatchCommands`, the required role depends on the commands in the message instead of on
-    // the method.
+    // For `BatchCommands`, the required role depends on the commands in the message, and not only
+    // on the RPC method.
     let put = async |name: &str, key: &'static [u8], on_behalf_of: Option<&'static str>| {
         let files = authority.issue(name, Purpose::Client, today());
         let security = Security::open(files).unwrap();
@@ -384,11 +386,11 @@ async fn forwarded_call_is_authorized_as_original_sender() {
     assert!(put("write", other, None).await.unwrap());
     assert!(put("orders", orders, None).await.unwrap());
     for (denied, why) in [
-        (put("read", other, None).await, "this needs the role write, and read has read"),
+        (put("read", other, None).await, "permission denied: role write is required, but the role of read is read"),
         (put("orders", other, None).await, "orders may touch only keys that begin with orders/"),
         (
             put("read", other, Some("tls:write")).await,
-            "this needs the role peer, and read has read",
+            "permission denied: role peer is required, but the role of read is read",
         ),
     ] {
         let denied = denied.unwrap_err();

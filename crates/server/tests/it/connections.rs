@@ -131,7 +131,7 @@ async fn oversized_batch_get_does_not_end_stream() {
         for (id, reply) in response.request_ids.into_iter().zip(response.responses) {
             let Some(Reply::BatchGet(reply)) = reply.cmd else { panic!("{reply:?}") };
             match id {
-                TOO_LARGE => assert!(reply.error.unwrap().abort.contains("ask for less at once")),
+                TOO_LARGE => assert!(reply.error.unwrap().abort.contains("smaller requests")),
                 _ => assert_eq!((reply.error, reply.region_error), (None, None)),
             }
             responded_ids.push(id);
@@ -156,7 +156,7 @@ async fn store_reports_health_feedback() {
         request_ids: vec![id],
         ..Default::default()
     };
-    // The first response on a stream carries health feedback, whatever the request was.
+    // The first response on a stream carries health feedback, regardless of the request type.
     let requests =
         [batch(1, Cmd::Empty(Default::default())), batch(2, Cmd::GetHealthFeedback(request))];
     let mut responses =
@@ -178,7 +178,7 @@ async fn store_reports_health_feedback() {
 #[tokio::test]
 async fn large_request_waits_for_quota_without_blocking_small_ones() {
     const LARGE: usize = 7 << 20;
-    // This memory limit leaves a request quota of 7 MiB.
+    // With this memory limit, the request quota is 7 MiB.
     let server = cluster_with(ApiMode::V1, |config| config.memory.limit = ByteSize::mib(256)).await;
     let context = context(&server, b"k").await;
     let put = |bytes: usize| RawPutRequest {
@@ -188,8 +188,8 @@ async fn large_request_waits_for_quota_without_blocking_small_ones() {
         ..RawPutRequest::default()
     };
 
-    // Send a large request that stalls midway. It sends more than flow control allows unread, so
-    // the server must have started reading it.
+    // Send a large request that stalls midway. Before it stalls, it sends more data than the flow
+    // control window holds, which proves that the server has started reading it.
     let (read_signal, is_read) = oneshot::channel();
     let prefix = [&[0][..], &u32::try_from(LARGE).unwrap().to_be_bytes()].concat();
     let chunks = std::iter::once(prefix).chain(std::iter::repeat_n(vec![0; 64 << 10], 5 << 4));

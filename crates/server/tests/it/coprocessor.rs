@@ -193,7 +193,7 @@ async fn scans_table_in_keyspace() {
         KeyRange { start: full_key(row(1)), end: b"x\0\0\x06".as_slice().into() },
     ];
     let rejected = table.send(table.request(20, beyond)).await;
-    assert!(rejected.other_error.contains("another keyspace"), "{rejected:?}");
+    assert!(rejected.other_error.contains("outside the keyspace"), "{rejected:?}");
 }
 
 #[tokio::test]
@@ -260,7 +260,7 @@ async fn rejects_invalid_requests() {
     }
     let unknown = Request { tp: 105, ..table.request(20, vec![rows(0, 1)]) };
     let rejected = table.send(unknown.clone()).await;
-    assert!(rejected.other_error.contains("type 105 is not served [TK4109]"), "{rejected:?}");
+    assert!(rejected.other_error.contains("unsupported coprocessor request type 105 [TK4109]"), "{rejected:?}");
     let mut course = TinyKvClient::new(dial(table.server.ready().store()).await);
     assert_eq!(course.coprocessor(unknown).await.unwrap().into_inner(), rejected);
     let broken = Bytes::from_static(b"\xff\xff");
@@ -290,7 +290,7 @@ async fn request_stops_on_deadline_or_client_disconnect() {
     let task = tokio::spawn(async move { client.coprocessor(request).await });
     let running = "tikv_unified_read_pool_running_tasks";
     while metric(&table.server, running).await == 0.0 {}
-    // Other requests are still served while the long one runs.
+    // Other requests are still served while the long request runs.
     assert_eq!(handles(&table.send(table.request(20, vec![rows(0, 2)])).await), [0, 1]);
     task.abort();
     while metric(&table.server, running).await != 0.0 {}

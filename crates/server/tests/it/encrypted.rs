@@ -38,7 +38,8 @@ impl TestCa {
         self.0.path()
     }
 
-    /// Issues a certificate for `name`, replacing any previous one, and returns its files.
+    /// Issues a certificate for `name`, replacing any previous certificate with that name, and
+    /// returns its files.
     pub(crate) fn issue(
         &self,
         name: &str,
@@ -75,7 +76,7 @@ pub(crate) fn config() -> Config {
 
 async fn connect(server: &Server, files: Option<CertificateFiles>) -> client::Result<Client> {
     let security = files.map(|files| Security::open(files).unwrap()).unwrap_or_default();
-    // Use a single connection, so that the client keeps reusing it instead of opening new ones.
+    // Use a single connection per store, so that the client keeps reusing that connection.
     let options = Options { connections_per_store: 1, ..Options::default() };
     Client::with_security([server.ready().scheduler.unwrap().to_string()], options, security).await
 }
@@ -149,7 +150,7 @@ async fn rejects_clients_without_valid_certificate() {
     let foreign =
         CertificateFiles { ca: ca.clone(), ..theirs.issue("app", Purpose::Client, today()) };
     for (files, code, why) in [
-        (None, Code::TlsMismatch, "takes TLS only, and this request is plain text"),
+        (None, Code::TlsMismatch, "requires TLS, but the request was sent in plaintext"),
         (
             Some(CertificateFiles { ca, ..CertificateFiles::default() }),
             Code::CertificateRefused,
@@ -164,12 +165,12 @@ async fn rejects_clients_without_valid_certificate() {
         (
             Some(ours.issue("late", Purpose::Client, yesterday)),
             Code::CertificateRefused,
-            "refuses this certificate: it has expired (at ",
+            "peer rejected the local certificate: it has expired (at ",
         ),
     ] {
         let error: Error = connect(&server, files).await.unwrap_err();
         let address = server.ready().scheduler.unwrap();
-        let expected = format!("no scheduler answered: {address} {why}");
+        let expected = format!("scheduler unavailable: {address} {why}");
         assert!(error.to_string().starts_with(&expected), "{error}");
         assert_eq!(error.code(), code);
     }
@@ -178,10 +179,10 @@ async fn rejects_clients_without_valid_certificate() {
     for port in [ready.scheduler, ready.status()] {
         let (status, body) = http(port, "GET", "/metrics", "").await;
         assert_eq!(status, 400);
-        assert!(body.contains("takes TLS only") && body.contains("https://"), "{body}");
+        assert!(body.contains("requires TLS") && body.contains("https://"), "{body}");
     }
-    // The server closes the plaintext connection, so that a client that supports both reconnects
-    // with TLS.
+    // The server closes the plaintext connection, so that a client that supports both plaintext and
+    // TLS reconnects with TLS.
     let mut stream = TcpStream::connect(ready.scheduler.unwrap()).await.unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: test\r\n\r\n").await.unwrap();
     let mut response = Vec::new();
@@ -271,8 +272,8 @@ async fn metric(security: &Security, port: SocketAddr, series: &str) -> Option<f
     text.lines().find(|line| line.starts_with(series))?.rsplit(' ').next()?.parse().ok()
 }
 
-/// Starts a store that has to wait for its scheduler. Returns the startup task and the reason
-/// reported on the status port.
+/// Starts a store that has to wait for its scheduler. Returns the startup task, and the reason for
+/// the wait as reported on the store's status port.
 async fn waiting_store(mut config: Config) -> (tokio::task::JoinHandle<Server>, String) {
     let security = config.security.open().unwrap();
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -290,8 +291,8 @@ async fn waiting_store(mut config: Config) -> (tokio::task::JoinHandle<Server>, 
     }
 }
 
-/// Starts a scheduler with the certificate in `files`. Returns it along with the configuration for
-/// a store that joins it.
+/// Starts a scheduler with the certificate in `files`. Returns the scheduler, along with the
+/// configuration for a store that joins it.
 async fn scheduler_with(authority: &TestCa, files: CertificateFiles) -> (Server, Config) {
     let mut store = config();
     authority.enable_tls(&mut store);
@@ -309,7 +310,7 @@ async fn store_waits_for_renewal_of_expired_scheduler_certificate() {
     let expired = authority.issue("pd", Purpose::Node, today().start - DAY..today().start);
     let (scheduler, store) = scheduler_with(&authority, expired).await;
     let (store, why) = waiting_store(store).await;
-    assert!(why.contains("its certificate has expired"), "{why}");
+    assert!(why.contains("peer certificate has expired"), "{why}");
 
     let renewed = today().start..today().end + 9 * DAY;
     authority.issue("pd", Purpose::Node, renewed.clone());
@@ -367,7 +368,7 @@ async fn last_backup_time_survives_leader_change() {
     assert_eq!(leader().await.1, 0.0, "an unfinished backup should not update the metric");
     let before = RealClock::new().wall().as_secs() as f64;
     client.txn().report_backup(at).await.unwrap();
-    // This also purges expired service safe points.
+    // Removing a service safe point also purges any expired service safe points.
     client.txn().remove_service_safe_point("tinykv-backup-a").await.unwrap();
     let (first, reported) = leader().await;
     assert!(before <= reported, "{reported}");

@@ -58,7 +58,7 @@ async fn barrier_blocks_both_safe_points_until_deleted() {
     assert!(held.blocker_description.contains("backup"), "{held:?}");
     assert!(error_message(advance_gc(&server, 101).await.header).contains("txn safe point"));
     assert_eq!(advance_gc(&server, 100).await.new_gc_safe_point, 100);
-    assert!(error_message(set_barrier(&server, "late", 99).await.header).contains("too late"));
+    assert!(error_message(set_barrier(&server, "late", 99).await.header).contains("is already at"));
 
     let found = states(&server).await;
     assert_eq!((found[0].txn_safe_point, found[0].gc_safe_point), (100, 100));
@@ -76,7 +76,7 @@ async fn barrier_blocks_both_safe_points_until_deleted() {
     assert_eq!(http(server.ready().scheduler, "DELETE", path, "").await.0, 200);
     let free = advance_txn(&server, 200).await;
     assert_eq!((free.new_txn_safe_point, &free.blocker_description[..]), (200, ""));
-    assert!(error_message(advance_txn(&server, 150).await.header).contains("can't go back"));
+    assert!(error_message(advance_txn(&server, 150).await.header).contains("safe point back"));
 
     set_barrier(&server, "cdc", 300).await;
     let request = pdpb::DeleteGcBarrierRequest {
@@ -93,8 +93,8 @@ async fn barrier_blocks_both_safe_points_until_deleted() {
 async fn legacy_gc_worker_advances_same_safe_points() {
     let server = cluster(ApiMode::V1).await;
     set_barrier(&server, "backup", 100).await;
-    // A legacy GC worker asks for the minimum service safe point, saves it under the etcd key that
-    // transactions check, and then advances the GC safe point.
+    // A legacy GC worker takes three steps. It asks for the minimum service safe point, saves that
+    // value under the etcd key that clients poll, and then advances the GC safe point.
     let request = pdpb::UpdateServiceGcSafePointRequest {
         header: header(&server),
         service_id: "gc_worker".into(),

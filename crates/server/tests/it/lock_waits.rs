@@ -159,7 +159,7 @@ async fn waiter_gets_conflict_or_force_locks_after_commit() {
     let conflict = normal.await.unwrap().errors.remove(0).conflict.unwrap();
     assert_eq!(conflict.conflict_commit_ts, 40);
     assert_eq!(conflict.reason(), kvrpcpb::write_conflict::Reason::PessimisticRetry);
-    // The first waiter did not take the lock, so the second one is woken next.
+    // The first waiter did not take the lock, so the second waiter is woken next.
     let result = forced.await.unwrap().results.remove(0);
     assert_eq!(result.r#type(), PessimisticLockKeyResultType::LockResultLockedWithConflict);
     assert_eq!((result.locked_with_conflict_ts, &result.value[..]), (40, &b"1"[..]));
@@ -174,7 +174,7 @@ async fn lock_wait_respects_timeout() {
         let request = PessimisticLockRequest { wait_timeout, ..client.request(20, 20, "a") };
         let locked = client.send(request).await.errors.remove(0).locked.unwrap();
         assert_eq!(locked.lock_version, 10);
-        // Only a request that waited reports how long the lock has been unchanged.
+        // Only a request that waited reports the time since the lock was last updated.
         assert_eq!(0 < locked.duration_to_last_update_ms, wait_timeout == 5);
     }
     wait_for_waiters(&server, 0).await;
@@ -187,8 +187,8 @@ async fn lock_wait_ends_when_primary_ttl_expires() {
     let request = pdpb::GetMinTsRequest { header: header(&server) };
     let now = pd(&server).await.get_min_ts(request).await.unwrap().into_inner().timestamp.unwrap();
     let at = |seconds_ago: u64| (now.physical as u64 - 1000 * seconds_ago) << 18;
-    // A request that timed out reports how long it waited. A request that ended because the TTL
-    // expired reports 0.
+    // Returns the wait time that the response reports. The time is non-zero if the wait timed out,
+    // and 0 if the wait ended because the lock's TTL expired.
     let waited_ms = async |start_ts, key, wait_timeout| {
         let request =
             PessimisticLockRequest { wait_timeout, ..client.request(start_ts, start_ts, key) };
@@ -209,11 +209,12 @@ async fn lock_wait_ends_when_primary_ttl_expires() {
     };
     client.lock(at(60), "a").await;
     client.lock(at(60), "b").await;
-    // The last waiter fetched its timestamp before the locks expired.
+    // Both locks have expired, so no request waits. That includes the last request, whose timestamp
+    // predates the expiry.
     for (waiter, key) in [(at(0), "a"), (at(0), "b"), (at(59), "b")] {
         assert_eq!(waited_ms(waiter, key, 0).await, 0);
     }
-    // The locks expire during the wait, or have just expired.
+    // Extend the TTL slightly, so that the locks expire during the wait or just before it.
     heart_beat(60_200).await;
     assert_eq!(waited_ms(at(0), "b", 0).await, 0);
     // The secondary lock's own TTL has expired, but its transaction is still alive.

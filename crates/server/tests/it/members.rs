@@ -64,7 +64,7 @@ pub(crate) async fn wait_for_agreement(servers: &[&Server]) -> pdpb::GetMembersR
     }
 }
 
-/// Returns the name of the member `named`, as reported by `observer`.
+/// Returns the member name of the server `named`, as reported by the server `observer`.
 pub(crate) async fn name_of(observer: &Server, named: &Server) -> String {
     let members = members(observer).await.members.into_iter();
     let mut members = members.filter(|member| member.client_urls[0] == url(named));

@@ -1,13 +1,19 @@
-//! Ports of PD's multi-member tests. The test names and expectations are PD's.
+//! Tests of a multi-member scheduler, ported from PD. The test names and expectations are PD's.
 //!
 //! In tinykv, one member of a two-member group is a learner. Tests that start two members in PD
 //! therefore start three here.
 //!
-//! | PD test that is not ported | reason and replacement |
-//! |---|---|
-//! | TestUnavailableTimeAfterLeaderIsReady | It asserts on wall-clock time. `chaos --losses` measures the unavailability instead. |
-//! | TestPrepareCheckerWithTransferLeader | A multi-member scheduler rejects fake stores. `chaos --losses` drains a real store after many leader changes. |
-//! | TestDelaySyncTimestamp, TestFallbackTSOConsistency | They stall the disk and move the clock backwards inside the server. `crates/scheduler/tests/it/replicated.rs` does the same in virtual time. |
+//! These PD tests are not ported:
+//!
+//! - `TestUnavailableTimeAfterLeaderIsReady` asserts on how long a leader change interrupts
+//!   service, in wall-clock time. The chaos tool (`chaos --losses`) measures the interruption
+//!   instead.
+//! - `TestPrepareCheckerWithTransferLeader` checks that scheduling resumes after a leader change.
+//!   It needs fake stores, which a multi-member scheduler rejects. `chaos --losses` instead drains
+//!   a real store after many leader changes.
+//! - `TestDelaySyncTimestamp` and `TestFallbackTSOConsistency` stall the disk and move the clock
+//!   backwards inside the server. `crates/scheduler/tests/it/replicated.rs` does the same in
+//!   virtual time.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -43,7 +49,7 @@ async fn resign(servers: &mut [Server; 3]) {
     servers.swap(0, leader);
 }
 
-/// Returns a client that is only used to fetch timestamps.
+/// Returns a client for fetching timestamps.
 async fn client(servers: &[Server; 3]) -> Client {
     let options = Options { api_mode: Some(ApiMode::V1), ..Options::default() };
     Client::connect(servers.each_ref().map(url), options).await.unwrap()
@@ -197,8 +203,8 @@ async fn test_get_region_from_follower() {
         let response = pd.get_region(request).await.unwrap().into_inner();
         match response.header.as_ref().unwrap().error.clone() {
             None => break response,
-            // The follower may not have applied the region yet, in which case it tells the client
-            // to ask the leader.
+            // The follower may not have applied the log entry for the region yet. It then tells the
+            // client to ask the leader.
             Some(error) => assert_eq!(error.r#type(), pdpb::ErrorType::RegionNotFound),
         }
     };
@@ -312,7 +318,8 @@ async fn test_failed_pd_joins_previous_cluster() {
     let [first, second, third] = start_three(21).await;
     let lost = url(&third).replace("http://", "");
     third.shutdown(SHUTDOWN_TIMEOUT).await;
-    // PD rejects the member until it has been removed explicitly. tinykv lets it rejoin.
+    // The member restarts without its data. PD rejects it until the old member has been removed
+    // explicitly, but tinykv lets it rejoin.
     let join = |config: &mut Config| config.scheduler.join = vec![url(&first)];
     let third = start(&lost, join).await.unwrap();
     assert_eq!(wait_for_agreement(&[&first, &second, &third]).await.members.len(), 3);
@@ -371,8 +378,8 @@ async fn test_not_leader() {
     let rejected = alloc_id(&servers[1]).await.unwrap_err();
     assert_eq!((rejected.code(), rejected.message()), (Code::Unavailable, "not leader"));
 
-    // PD's test requests the member list, but every tinykv member serves that locally. Use a
-    // forwarded path instead.
+    // PD's test requests the member list, but every tinykv member serves the member list locally.
+    // Request a path that followers forward instead.
     let get = async |headers| {
         let address = servers[1].ready().scheduler;
         http_with(address, "GET", "/pd/api/v1/config/replicate", headers, "").await.0

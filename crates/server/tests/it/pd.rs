@@ -107,7 +107,7 @@ async fn looks_up_regions_and_stores() {
         );
         assert!(
             response.regions.iter().all(|region| region.leader.is_some()),
-            "every region should have a leader, which clients require"
+            "every region should have a leader, because clients require it"
         );
         let mut end = bytes::Bytes::new();
         for region in &response.region_metas {
@@ -199,7 +199,7 @@ async fn etcd_health_and_keyspace_services_share_the_port() {
         assert_eq!(status.status(), ServingStatus::Serving);
     }
 
-    // PD's Go client sends this request first, without a header, and blocks until it gets a
+    // PD's Go client sends this request at startup, without a header, and blocks until it gets a
     // response.
     let request = meta_storagepb::GetRequest { key: "/ms/tso".into(), ..Default::default() };
     let processes =
@@ -396,8 +396,8 @@ async fn region_heartbeats_are_handled_individually() {
     let mut older = region.clone();
     older.region_epoch.as_mut().expect("region should have an epoch").version = 0;
     let heartbeats = [
-        // A heartbeat without a leader, from a peer that is stepping down. It must be ignored and
-        // must not clear the known leader.
+        // A peer that is stepping down sends a heartbeat without a leader. The scheduler must
+        // ignore that heartbeat and keep the known leader.
         heartbeat(Some(region.clone()), None, 1),
         heartbeat(Some(older), leader, 2),
         heartbeat(None, leader, 3),

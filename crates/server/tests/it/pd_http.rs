@@ -153,7 +153,7 @@ async fn settings_are_shown_and_changed() {
         ("/pd/api/v1/config/schedule", json!({ "leader-schedule-limit": 9 })),
         ("/pd/api/v1/config/replicate", json!({ "max-replicas": 5 })),
         ("/pd/api/v1/config", json!({ "location-labels": "zone,host" })),
-        // The format that pd-ctl sends.
+        // pd-ctl sends every value as a string, and may prefix a name with its section.
         (
             "/pd/api/v1/config",
             json!({ "schedule.max-store-down-time": "1h", "low-space-ratio": "0.7" }),

@@ -142,7 +142,7 @@ async fn under_replicated_region_adds_learner_then_promotes_it() {
     assert_eq!(operator.status(), pdpb::OperatorStatus::Running);
     assert_eq!(operator.kind, "region,replica");
 
-    // Report the learner as pending, which yields no step, and then as caught up.
+    // First report the learner as pending, which yields no step. Then report it as caught up.
     region.peers.push(learner);
     region.region_epoch.as_mut().unwrap().conf_ver += 1;
     stream.report(&region, &[learner]);
@@ -187,8 +187,8 @@ async fn newer_heartbeat_stream_replaces_older() {
         }
     };
     assert_eq!(end.code(), Code::Aborted, "{end}");
-    // Pushed steps go to the newer stream, which receives the step again without sending another
-    // heartbeat.
+    // The scheduler pushes steps to the newer stream, so that stream receives the step again
+    // without sending another heartbeat.
     assert_eq!(newer.next_change().await.0, ConfChangeType::AddLearnerNode);
 }
 
@@ -344,7 +344,7 @@ async fn max_replicas_is_fixed_at_bootstrap() {
     assert_eq!(replicas(&server).await, 5);
     server.shutdown(Duration::from_secs(10)).await;
     let server = scheduler(config(3)).await;
-    assert_eq!(replicas(&server).await, 5, "replica count should keep its value from bootstrap");
+    assert_eq!(replicas(&server).await, 5, "replica count should keep the value that it had at bootstrap");
 }
 
 #[tokio::test]

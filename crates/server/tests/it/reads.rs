@@ -113,7 +113,7 @@ async fn responses_share_memory_quota_and_oversized_ones_are_rejected() {
         };
         assert_eq!(txn.client.kv_commit(commit).await.unwrap().into_inner().error, None);
     }
-    // Together, these responses are more than twenty times the memory quota.
+    // Together, these responses are more than twenty times as large as the memory quota.
     let tasks = (0..32).map(|_| {
         let (mut client, context) = (txn.client.clone(), Some(txn.context.clone()));
         tokio::spawn(async move {

@@ -27,8 +27,8 @@ async fn store(
     loop {
         let started = Server::start(config.clone(), Roles { scheduler: false, store: true }).await;
         match started {
-            // A report that was in flight when the previous store stopped can briefly keep its
-            // engine open.
+            // A store that was just stopped may still be sending a report to the scheduler. That
+            // task keeps the engine open and the data directory locked for a moment, so retry.
             Err(error) if error.code() == Code::DataDirLocked => tokio::task::yield_now().await,
             started => return started,
         }
@@ -69,7 +69,7 @@ async fn rejects_copied_data_dir_whether_or_not_original_runs() {
     let address = running.ready().store_addresses[0].clone();
     let rejected = store(&scheduler, &copied, |_| {}).await.unwrap_err();
     assert_eq!(rejected.code(), Code::OutdatedData);
-    assert!(rejected.to_string().contains(&format!("runs at {address}")), "{rejected}");
+    assert!(rejected.to_string().contains(&format!("already running at {address}")), "{rejected}");
     assert_eq!(
         get(&scheduler, "/pd/api/v1/stores").await["stores"][0]["store"]["address"],
         json!(address)
@@ -78,7 +78,7 @@ async fn rejects_copied_data_dir_whether_or_not_original_runs() {
     stop(running).await;
     let rejected = store(&scheduler, &copied, |_| {}).await.unwrap_err();
     assert_eq!(rejected.code(), Code::OutdatedData);
-    assert!(rejected.to_string().contains("went back in time"), "{rejected}");
+    assert!(rejected.to_string().contains("copied or rolled back"), "{rejected}");
     stop(store(&scheduler, &original, |_| {}).await.unwrap()).await;
 }
 
@@ -87,7 +87,7 @@ async fn store_with_new_disk_replaces_old_store_immediately() {
     let scheduler = scheduler(|_| {}).await;
     let dir = tempfile::tempdir().unwrap();
     let at = |addr: SocketAddr| move |config: &mut Config| config.server.addr = addr.to_string();
-    // Avoid 127.0.0.1, where a released port can be taken by another process immediately.
+    // Avoid 127.0.0.1, where another process can take a released port immediately.
     let free = "127.77.0.3:0".parse().unwrap();
     let first = store(&scheduler, &dir.path().join("first"), at(free)).await.unwrap();
     let addr = first.ready().store().unwrap();
@@ -127,7 +127,8 @@ async fn unreachable_store_is_rejected_with_advertise_addr_hint() {
 async fn feature_level_can_be_read_and_raised_over_http() {
     const PATH: &str = "/pd/api/v1/feature-level";
     let scheduler = scheduler(|_| {}).await;
-    // Register the stores through PD's API, as the first release does.
+    // Register the stores through PD's API, as stores from tinykv's first release do. The scheduler
+    // assumes that they support only feature level 1.
     drop(crate::placement::bootstrap_three_stores(&scheduler).await);
     let levels = get(&scheduler, PATH).await;
     assert_eq!((&levels["level"], &levels["newest"]), (&json!(1), &json!(3)));
@@ -150,8 +151,8 @@ async fn first_of_two_identical_data_dirs_wins() {
     };
     stop(store(&scheduler, &original, fast_heartbeats).await.unwrap()).await;
     copy(&original, &copied);
-    // The copy starts first. It is accepted because it is up to date and the original is not
-    // running.
+    // The store with the copied directory starts first. It is accepted because the copy is up to
+    // date and the original store is not running.
     let first = store(&scheduler, &copied, fast_heartbeats).await.unwrap();
     let rejected = store(&scheduler, &original, fast_heartbeats).await.unwrap_err();
     assert_eq!(rejected.code(), Code::OutdatedData);

@@ -45,7 +45,8 @@ async fn v2_transactional_scan_skips_raw_keys() {
     let endpoint = server.ready().scheduler.unwrap().to_string();
     let client = Client::connect([endpoint], Options::default()).await.unwrap().with_full_keys();
     for cf in Cf::ALL {
-        // This keyspace shares a region with the SQL tables.
+        // This raw keyspace is in the same region as the SQL tables, so the scan below covers its
+        // keys.
         client.raw().with_cf(cf).put(&b"r\0\0\x05key"[..], "not a record").await.unwrap();
     }
     let mut txn = client.txn().begin().await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests a scheduler restored from an old backup, while its store has newer state.
+//! Tests a scheduler that is restored from an old backup while the cluster's store has newer state.
 
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
@@ -83,8 +83,8 @@ async fn splits_after_restore_do_not_reuse_ids() {
 
     let restored = scheduler(&data, &addr).await;
     split(&restored, "d").await;
-    // The scheduler learns about the region created after the backup from that region's next
-    // heartbeat.
+    // One region was created after the backup. The restored scheduler learns about it from the
+    // region's next heartbeat.
     let after = loop {
         let after = split(&restored, "g").await;
         if after.is_superset(&before) {

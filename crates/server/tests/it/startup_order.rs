@@ -52,14 +52,15 @@ async fn store_waits_for_scheduler_and_reports_not_ready() {
     config.server.status_addr = status.to_string();
     let starting = tokio::spawn(Server::start(config.clone(), STORE));
     let text = loop {
-        // The startup attempt holds the port briefly and closes it without responding, so retry.
+        // Each startup attempt briefly binds the status port and then closes it without responding,
+        // so retry on an empty response.
         match http_get(status, "/readyz").await {
             Ok(text) if !text.is_empty() => break text,
             _ => tokio::task::yield_now().await,
         }
     };
     assert!(text.starts_with("HTTP/1.1 503 "), "{text}");
-    assert!(text.contains(&format!("is starting: no scheduler answered: {endpoint} ")), "{text}");
+    assert!(text.contains(&format!("is starting: scheduler unavailable: {endpoint} ")), "{text}");
     let text = http_get(status, "/livez").await.unwrap();
     assert!(text.starts_with("HTTP/1.1 200 "), "{text}");
     assert!(!starting.is_finished());
@@ -105,8 +106,8 @@ fn raft(server: &Server) -> &RaftHandle {
     server.storage().unwrap().raft()
 }
 
-/// Returns the index of the store that considers itself the leader of the only region, along with
-/// that region.
+/// Returns the index of the store that considers itself the leader of the only region. Also returns
+/// the region.
 fn leader(stores: &[Server]) -> Option<(usize, Region)> {
     stores.iter().enumerate().find_map(|(nth, store)| {
         let view = raft(store).views().all().into_iter().find(|view| view.is_leader())?;

@@ -1,4 +1,5 @@
-//! End-to-end tests of two-phase commit, using raw transactional RPCs instead of a client library.
+//! End-to-end tests of two-phase commit. They call the transactional RPCs directly instead of using
+//! a client library.
 
 use crate::common::{cluster, cluster_with, context, dial, header, pd, tikv};
 use proto::{
@@ -104,7 +105,7 @@ async fn two_phase_commit_with_snapshot_reads() {
     let both = || vec![mutation(Op::Put, "a", "1"), mutation(Op::Put, "b", "2")];
     assert_eq!(txn.prewrite(10, both()).await, []);
     assert_eq!(txn.prewrite(10, both()).await, [], "prewrite should be idempotent");
-    // The lock blocks reads at later timestamps, but not at earlier ones.
+    // The lock blocks reads at later timestamps, but not reads at earlier timestamps.
     let locked = txn.get(11, "a").await.error.unwrap().locked.unwrap();
     assert_eq!((locked.lock_version, &locked.primary_lock[..]), (10, &b"a"[..]));
     assert!(txn.get(9, "a").await.not_found);
@@ -151,8 +152,8 @@ async fn reads_return_commit_ts_on_request() {
     let found = txn.client.kv_batch_get(batch).await.unwrap().into_inner().pairs;
     assert_eq!(found.iter().map(|pair| pair.commit_ts).collect::<Vec<_>>(), [20, 20]);
 
-    // A lock has no commit timestamp, so a read that needs one is blocked even if the client knows
-    // that the transaction has committed.
+    // A lock has no commit timestamp. A read with `need_commit_ts` is therefore blocked by the
+    // lock, even if the client knows that the transaction has committed.
     assert_eq!(txn.prewrite(40, vec![mutation(Op::Put, "a", "2")]).await, []);
     let context = kvrpcpb::Context { committed_locks: vec![40], ..txn.context.clone() };
     let found = txn.client.kv_get(request(&context, "a")).await.unwrap().into_inner();
@@ -328,7 +329,7 @@ async fn commit_without_prewrite_fails_unless_course_compat_is_set() {
         let response = tikv(&server).await.kv_commit(commit).await.unwrap().into_inner();
         let error = response.error.expect("the compat setting should not affect the TiKV service");
         assert!(error.txn_lock_not_found.is_some() && !error.retryable.is_empty(), "{error:?}");
-        // Nothing was written in either case.
+        // Nothing was written, with or without the compat setting.
         let mut txn = Txn { client: tikv(&server).await, context };
         assert!(txn.get(u64::MAX, "a").await.not_found);
     }
@@ -342,8 +343,8 @@ async fn rejects_prewrite_exceeding_raft_entry_size() {
         key: number.to_be_bytes().to_vec().into(),
         ..mutation(Op::Put, "", "v")
     };
-    // The request is 1.5 MiB, but each lock repeats the 8 KiB primary key, which adds up to 800
-    // MiB.
+    // The request is only 1.5 MiB, but each of the 100,000 locks repeats the 8 KiB primary key. The
+    // Raft entry would be about 800 MiB.
     let request = PrewriteRequest {
         context: Some(txn.context.clone()),
         mutations: (0..100_000).map(put).collect(),

@@ -52,8 +52,8 @@ async fn write_fixture(txn: &mut Txn) {
     assert_eq!(txn.client.kv_batch_rollback(rollback).await.unwrap().into_inner().error, None);
 }
 
-/// Waits for a GC pass to finish. `d` is the last key, so all others are done once it has been
-/// collected.
+/// Waits for a GC pass to finish. GC processes keys in order and `d` is the last key, so the pass
+/// is complete once the records of `d` are gone.
 async fn wait_for_gc(txn: &mut Txn) {
     while !versions(txn, "d").await.is_empty() {}
 }
@@ -81,7 +81,8 @@ async fn gc_removes_old_versions_and_rejects_reads_below_safe_point() {
         assert!(rejected.abort.contains(TOO_OLD), "{rejected:?}");
     }
     assert_eq!(versions(&mut txn, "c").await, [0; 0]);
-    // Scans and batch gets also report the error in a pair, because some clients check only there.
+    // Scans and batch gets also report the error in a `KvPair`, because some clients only check the
+    // pairs for errors.
     let pairs = txn.scan(24).await;
     assert!(pairs[0].error.as_ref().unwrap().abort.contains(TOO_OLD), "{pairs:?}");
     let batch = BatchGetRequest {
@@ -189,8 +190,8 @@ async fn rejects_far_future_timestamps() {
     assert!(rejected[0].abort.contains(FUTURE), "{rejected:?}");
     let rejected = txn.commit(10, u64::MAX, &["a"]).await.error.unwrap();
     assert!(rejected.abort.contains(FUTURE), "{rejected:?}");
-    // Reads are allowed at the maximum timestamp, and slightly in the future, since the scheduler
-    // may have issued that timestamp to another client.
+    // Reads are allowed at the maximum timestamp. They are also allowed slightly in the future,
+    // because the scheduler may have issued that timestamp to another client.
     assert!(txn.get(u64::MAX, "a").await.not_found);
     assert!(txn.get(seconds(30), "a").await.not_found);
     let one_phase = PrewriteRequest {

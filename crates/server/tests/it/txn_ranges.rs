@@ -116,7 +116,7 @@ async fn splits_region_at_user_keys() {
     assert_eq!(response.regions[0].id, before.region_id);
 
     // A request with the old epoch gets all three regions in the error. The scheduler also knows
-    // about them.
+    // about the new regions.
     let stale = txn.client.split_region(split(&before, &["b"])).await.unwrap().into_inner();
     let current = stale.region_error.unwrap().epoch_not_match.unwrap().current_regions;
     assert_eq!(current.len(), 3);
@@ -146,8 +146,8 @@ async fn splits_region_at_user_keys() {
     assert!(outside.region_error.unwrap().key_not_in_region.is_some());
     let empty = last.client.split_region(split(&context, &[])).await.unwrap().into_inner();
     assert!(empty.errors[0].abort.contains("empty key"), "{empty:?}");
-    // An oversized split key is rejected, because requests that start at that key would be rejected
-    // too.
+    // An oversized split key is rejected. It would become a region's start key, and requests that
+    // start at that key would then be rejected as too large.
     let long = SplitRegionRequest {
         split_keys: vec![vec![b'x'; limits::KEY_BYTES_MAX + 1].into()],
         ..split(&context, &[])

@@ -27,8 +27,8 @@ struct Replica {
     peer: metapb::Peer,
 }
 
-/// Starts three in-memory stores, each with a replica of the only region. `interval` is the
-/// resolved-ts advance interval, where zero disables advancing.
+/// Starts three in-memory stores, each with a replica of the only region. `interval` is how often
+/// the resolved timestamp advances. An interval of zero disables it.
 async fn start_three_replicas(interval: Duration) -> (Server, Vec<Replica>) {
     let server = cluster_with(ApiMode::V1, |config| {
         config.node.stores = 3;
@@ -181,8 +181,8 @@ async fn replicas_serve_stale_reads_up_to_safe_ts() {
         while replica.safe_ts().await < later {}
     }
 
-    // A pending lock can commit only after its start timestamp, so the safe timestamp advances to
-    // there and stops.
+    // A pending transaction can commit at any timestamp after its start timestamp, so the safe
+    // timestamp advances to the start timestamp and stops there.
     let start = now(&server).await;
     assert_eq!(txn.prewrite(start, vec![mutation(Op::Put, "a", "3")]).await, []);
     let between = now(&server).await;
@@ -210,8 +210,8 @@ async fn replicas_serve_stale_reads_up_to_safe_ts() {
 
 #[tokio::test]
 async fn replica_read_pushes_commit_ts_past_read_ts() {
-    // Disable resolved-ts, which would also advance the leader's max timestamp and mask the effect
-    // of the reads.
+    // Disable resolved-ts. It also advances the leader's max timestamp, and would therefore mask
+    // the effect of the reads.
     let (server, mut replicas) = start_three_replicas(Duration::ZERO).await;
     let mut txn = Txn::at(&server, b"a").await;
     let leader = txn.context.clone();
@@ -267,7 +267,8 @@ async fn raw_stale_read_returns_current_value() {
     }
 }
 
-/// Transfers the region's leadership to store `to`, and waits until the scheduler reports it.
+/// Transfers the region's leadership to store `to`, and waits until the scheduler reports the new
+/// leader.
 async fn transfer(server: &Server, region_id: u64, to: u64) {
     let operator =
         format!(r#"{{"name":"transfer-leader","region_id":{region_id},"to_store_id":{to}}}"#);
@@ -299,7 +300,7 @@ async fn gc_revisits_region_after_regaining_leadership() {
         pass.queue_new_leaders(storage);
         removed += pass.step(storage).await.unwrap();
     }
-    // A region that has been collected is not revisited.
+    // A region that GC has already processed is not revisited.
     while !pass.is_finished() {
         pass.step(storage).await.unwrap();
     }
@@ -316,8 +317,8 @@ async fn follower_encodes_destroy_range_bounds() {
     for replica in &mut replicas {
         let context = replica.read_context(&txn.context, false);
         assert_eq!(replica.get(context.clone(), KEY, 100).await.value, "1");
-        // If these bounds were treated as raw keys, they would miss the key, whose encoding has a
-        // marker byte after every eight bytes.
+        // The store must encode these bounds. The stored key has a marker byte after every eight
+        // bytes, so the unencoded range would not contain it.
         let destroy = UnsafeDestroyRangeRequest {
             start_key: "table-0001".into(),
             end_key: "table-0002".into(),

@@ -110,7 +110,7 @@ async fn only_admins_advance_safe_points_and_never_into_future() {
         assert_eq!(safe_points().await, (0, 0), "{caller}");
     }
     let error = update_service(&rig, "admin", "gc_worker", i64::MAX, u64::MAX).await.unwrap_err();
-    assert!(error.message().contains("that is in the future"), "{error}");
+    assert!(error.message().contains("the target is in the future"), "{error}");
     for caller in ["reports", "read", "orders", "write"] {
         move_safe_points(&rig, caller, now).await;
         assert_eq!(safe_points().await, (0, 0), "{caller}");
@@ -133,7 +133,8 @@ async fn gc_barrier_is_owned_by_its_creator() {
             assert_denied(update_service(&rig, caller, id, 0, at).await);
             assert_denied(update_service(&rig, caller, id, 3600, at + 1).await);
         }
-        // Another writer may renew the barrier, but can neither shorten it nor take it over.
+        // Another writer may renew the barrier, but can neither shorten its TTL nor become its
+        // owner.
         update_service(&rig, "write", id, 1, at).await.unwrap();
         assert!(60 < state(&rig).await.gc_barriers[0].ttl_seconds);
         assert_denied(delete_barrier(&rig, "write", id).await);

@@ -1,5 +1,6 @@
-//! A test cluster with roles, in which `orders/` and `accounts/` have their leaders on different
-//! stores. Includes helpers that send single requests as a given certificate name.
+//! A test cluster with roles, in which the regions of `orders/` and `accounts/` have their leaders
+//! on different stores. Includes helpers that send a single request with the certificate of a given
+//! caller.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
@@ -25,7 +26,7 @@ use types::{ApiMode, Bytes, KeyRange, key};
 use super::with_roles;
 use crate::encrypted::{TIMEOUT, TestCa, today};
 
-/// Extra entries for the roles file, in addition to the one name per role.
+/// Extra entries for the roles file. `with_roles` already adds one client per role.
 const NAMES: &str = "reports = \"read orders/\"\norders = \"write orders/\"\nbackup = \"write\"\n";
 
 /// One minute, as a timestamp delta.
@@ -36,7 +37,8 @@ pub(super) const MINUTE: u64 = 60_000 << 18;
 pub(super) enum Via {
     Unary,
     Batch,
-    /// The `tinykvpb.TinyKv` service. Commands that it lacks are sent as unary TiKV calls.
+    /// The TinyKV course's `tinykvpb.TinyKv` service. Commands that this service lacks are sent as
+    /// unary TiKV calls.
     Course,
 }
 

@@ -1,5 +1,5 @@
-//! Tests of how restricted callers can affect other clients' transactions, and of what they can
-//! learn about them.
+//! Tests of how restricted callers can affect other clients' transactions, and of what those
+//! callers can learn about the transactions.
 
 use proto::{
     deadlock::{WaitForEntriesRequest, deadlock_client::DeadlockClient},
@@ -15,11 +15,12 @@ use types::Bytes;
 
 use super::rig::{MINUTE, Rig, Via, call, lock, prewrite};
 
-/// Lock TTLs that make a transaction started ten minutes ago live or expired.
+/// Lock TTLs in milliseconds. Test transactions start ten minutes in the past, so a lock with the
+/// first TTL is still live and a lock with the second has expired.
 const LIVE: u64 = 3_600_000;
 const EXPIRED: u64 = 1_000;
 
-/// A transaction's progress on one key.
+/// A transaction's progress on one key. The numbers are lock TTLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Nothing,
@@ -39,8 +40,8 @@ struct Txn {
     secondary: Bytes,
 }
 
-/// Starts a transaction on two new keys with the given prefixes, and advances each key to the given
-/// step.
+/// Starts a transaction on two new keys, the primary and the secondary. `prefixes` holds the prefix
+/// of each key, and `steps` holds the state that each key is left in.
 async fn begin(rig: &Rig, prefixes: [&str; 2], steps: [Step; 2]) -> Txn {
     let start_ts = rig.now().await - 10 * MINUTE;
     let [primary, secondary] = prefixes.map(|prefix| rig.key(&format!("{prefix}{start_ts}")));
@@ -81,8 +82,8 @@ async fn records(rig: &Rig, txn: &Txn) -> [MvccInfo; 2] {
     [rig.records(&txn.primary).await, rig.records(&txn.secondary).await]
 }
 
-/// Returns every kind of request that could resolve the transaction `start_ts` at `key`, with false
-/// claims about the current time and the outcome.
+/// Returns one request of every kind that could resolve the transaction `start_ts` at `key`. The
+/// requests misstate the current time and the transaction's outcome.
 fn false_claims(key: &Bytes, start_ts: u64, now: u64) -> Vec<Command> {
     let (keys, start_version, soon) = (vec![key.clone()], start_ts, now + MINUTE / 2);
     let mut commands = Vec::new();
@@ -158,12 +159,13 @@ fn assert_no_foreign_key(response: &impl std::fmt::Debug) {
     assert!(!text.contains("accounts/"), "{text}");
 }
 
-/// Sends every request from every caller to live transactions in every state, and asserts that none
-/// of them changes.
+/// Sends every request in `false_claims`, as each of `callers`, to live transactions in every
+/// state. Asserts that the transactions' MVCC records do not change.
 async fn live_transactions_stay_untouched(rig: Rig, callers: &[(&str, Via)]) {
     for prefixes in [["accounts/", "orders/"], ["orders/", "accounts/"]] {
         for steps in [
-            // Heartbeats extend only the primary lock.
+            // The secondary lock's TTL can expire in a live transaction, because heartbeats extend
+            // only the primary lock.
             [Prewritten(LIVE), Prewritten(EXPIRED)],
             [Locked(LIVE), Locked(EXPIRED)],
             [Async(LIVE), Async(EXPIRED)],
@@ -174,8 +176,8 @@ async fn live_transactions_stay_untouched(rig: Rig, callers: &[(&str, Via)]) {
             let (before, now) = (records(&rig, &txn).await, rig.now().await);
             for &(caller, via) in callers {
                 for (key, step) in [&txn.primary, &txn.secondary].into_iter().zip(steps) {
-                    // A writer can always make a transaction fail on one of its own keys before
-                    // that key is locked.
+                    // Skip keys in the writer's own prefix that the transaction has not locked yet.
+                    // A writer can always make the transaction fail on those keys.
                     if caller == "orders" && step == Nothing && key.starts_with(&rig.key("orders/"))
                     {
                         continue;
@@ -218,8 +220,8 @@ async fn false_claims_cannot_change_dead_transaction_outcome() {
         ([Prewritten(EXPIRED), Prewritten(EXPIRED)], ""),
     ] {
         for caller in ["read", "orders"] {
-            // Use a fresh transaction for each request, so that the request is the first to touch
-            // it.
+            // Use a fresh transaction for each request, so that no earlier request has resolved the
+            // transaction.
             for (nth, command) in false_claims(&Bytes::new(), 0, 0).into_iter().enumerate() {
                 let is_for_readers = matches!(
                     command,
@@ -248,7 +250,8 @@ async fn false_claims_cannot_change_dead_transaction_outcome() {
     }
 }
 
-/// Reads `key`, and resolves a dead transaction's lock with the requests that client-go sends.
+/// Reads `key`. If a dead transaction's lock blocks the read, resolves the lock with the same
+/// requests as client-go.
 async fn resolving_get(rig: &Rig, caller: &str, key: &Bytes) -> Bytes {
     let now = rig.now().await;
     let found = call!(rig, caller, key, Get(get(key, now)));
@@ -278,7 +281,8 @@ async fn resolving_get(rig: &Rig, caller: &str, key: &Bytes) -> Bytes {
     found.value
 }
 
-/// States of dead transactions, each with the value that its keys have after resolution.
+/// The key states of dead transactions. Each entry also has the value that both keys should have
+/// after their locks are resolved.
 const DEAD: [([Step; 2], Option<&str>); 6] = [
     ([Committed, Prewritten(EXPIRED)], Some("new")),
     ([Prewritten(EXPIRED), Prewritten(EXPIRED)], None),
@@ -315,7 +319,8 @@ async fn restricted_clients_resolve_dead_transactions() {
                     value.unwrap_or_default()
                 );
             }
-            // The caller can access the primary, but not the secondary that determines the outcome.
+            // The caller can access the primary key but not the secondary key. With async commit,
+            // the secondary key determines the outcome.
             for (steps, value) in
                 [([Async(EXPIRED); 2], Some("new")), ([Async(EXPIRED), Nothing], None)]
             {
@@ -335,8 +340,8 @@ async fn legacy_lock_resolution_works_for_restricted_clients() {
     let rig = Rig::v1().await;
     for caller in ["read", "reports"] {
         for (steps, value) in DEAD {
-            // client-rust calls `Cleanup`. Also check the real primary key, which an older store
-            // may have revealed.
+            // client-rust resolves locks with `Cleanup`. Also query the transaction by its real
+            // primary key, which a caller may have learned from a store that runs an older version.
             let Txn { start_ts: start_version, primary, secondary } =
                 begin(&rig, ["accounts/", "orders/"], steps).await;
             let lock_info = call!(rig, caller, &secondary, Get(get(&secondary, rig.now().await)));
@@ -407,8 +412,8 @@ async fn prefix_client_never_sees_foreign_keys() {
         let request = MvccGetByKeyRequest { context: Some(context), key: key.clone() };
         assert_no_foreign_key(&store.mvcc_get_by_key(request).await.unwrap());
 
-        // Checking the lock's primary reports a live transaction, and false claims about it change
-        // nothing.
+        // Checking the primary key named in the lock reports a live transaction. Sending false
+        // claims to that key changes nothing.
         let before = records(&rig, &txn).await;
         let lock_info =
             call!(rig, "reports", &key, Get(get(&key, version))).error.unwrap().locked.unwrap();
@@ -428,7 +433,7 @@ async fn prefix_client_never_sees_foreign_keys() {
         assert_eq!(records(&rig, &txn).await, before);
     }
 
-    // The caller may not query a transaction that has no lock within its prefix.
+    // The caller may not query a transaction that has no lock within the caller's prefix.
     let txn = begin(&rig, ["accounts/", "accounts/2/"], [Committed, Prewritten(EXPIRED)]).await;
     let check = CheckTxnStatusRequest {
         primary_key: txn.primary.clone(),
@@ -443,7 +448,8 @@ async fn prefix_client_never_sees_foreign_keys() {
 async fn prefix_writer_finishes_transactions_within_its_prefix() {
     let rig = Rig::v2().await;
     let client = rig.client("orders").await;
-    // The store did not see this client create the locks, as after a leader change.
+    // Another client creates the locks, so the store has no record that this caller owns them. The
+    // same situation arises after a leader change.
     let txn = begin(&rig, ["orders/", "orders/2/"], [Prewritten(LIVE); 2]).await;
     let request = commit(&txn.primary, txn.start_ts, rig.now().await);
     assert_eq!(call!(rig, "orders", &txn.primary, Commit(request)).error, None);
@@ -493,8 +499,8 @@ async fn restricted_future_read_does_not_delay_commits() {
     assert!(0 < commit_ts && commit_ts <= rig.now().await);
 }
 
-/// The store that leads `accounts/` runs the deadlock detector, so a wait on an `orders/` key is
-/// reported over the network.
+/// The deadlock detector runs on the store that leads `accounts/`. The other store therefore
+/// reports a wait on an `orders/` key to the detector over the network.
 #[tokio::test]
 async fn wait_chain_includes_remote_tags_and_hides_foreign_keys() {
     let rig = Rig::v1().await;

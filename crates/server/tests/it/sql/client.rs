@@ -36,7 +36,7 @@ pub(super) struct Sql {
 pub(super) struct Region {
     meta: metapb::Region,
     pub(super) range: KeyRange,
-    /// The peer that requests are sent to, which is the presumed leader.
+    /// The presumed leader, to which requests are sent.
     peer: metapb::Peer,
 }
 
@@ -112,7 +112,8 @@ impl Sql {
         let scheduler = tonic::transport::Endpoint::from_shared(url).unwrap().connect().await;
         let scheduler = scheduler.unwrap();
 
-        // TinySQL tolerates an error here, but an empty member list would break all of its reads.
+        // TinySQL tolerates an error from `MemberList`, but an empty member list would break all of
+        // TinySQL's reads.
         let mut etcd = ClusterClient::new(scheduler.clone());
         if let Ok(listed) = etcd.member_list(MemberListRequest::default()).await {
             let members = listed.into_inner().members;
@@ -165,8 +166,8 @@ impl Sql {
         (requests, responses)
     }
 
-    /// Fetches a new timestamp. Like TinySQL, it requests a batch, and the response holds the
-    /// batch's last timestamp.
+    /// Fetches a new timestamp. Like TinySQL, requests a batch of timestamps. The response holds
+    /// the last timestamp of the batch.
     pub(super) async fn now(&mut self) -> u64 {
         let (requests, responses) = &mut self.timestamps;
         let header = Sql::header(self.cluster_id);
@@ -263,8 +264,8 @@ impl Sql {
         }
         self.regions.retain(|known| known.meta.id != region.meta.id);
         for current in error.epoch_not_match.into_iter().flat_map(|error| error.current_regions) {
-            // The error does not name the leaders, so assume that they are on the store that
-            // returned it.
+            // The error does not name the new regions' leaders, so assume that the leaders are on
+            // the store that returned the error.
             let same = |peer: &&metapb::Peer| peer.store_id == region.peer.store_id;
             let peer = current.peers.iter().find(same).copied();
             self.cache_region(current, peer);

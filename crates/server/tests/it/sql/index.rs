@@ -15,8 +15,8 @@ use super::{
 use crate::common::cluster;
 
 const ROWS: i64 = 200;
-/// The flags on TinySQL's internal queries: a SELECT statement in strict mode, with no errors
-/// ignored.
+/// The flags that TinySQL sets on its internal queries. They mark a SELECT statement in strict
+/// mode, in which no errors are ignored.
 const IN_SELECT: u64 = 32;
 
 /// Returns the largest row ID.
@@ -36,7 +36,7 @@ async fn last_id(sql: &mut Sql, table: &Table) -> i64 {
     last
 }
 
-/// Backfills the index for the rows in `range`, retrying if one of them changes concurrently.
+/// Backfills the index for the rows in `range`, retrying if any of those rows changes concurrently.
 async fn backfill(sql: &mut Sql, table: &Table, index: &Index, range: KeyRange) {
     let mut plan = plan(vec![table_scan(table.id, infos(table), false)], 0..table.columns.len());
     plan.flags = Some(IN_SELECT);

@@ -1,5 +1,5 @@
-//! Tests of conflicting transactions. A lock must never hide a value from a plan, whether its
-//! transaction is live, committed or abandoned.
+//! Tests of conflicting transactions. A plan must never skip a value because of a lock, whether the
+//! lock's transaction is live, committed or abandoned.
 
 use types::{ApiMode, KeyRange};
 
@@ -48,8 +48,8 @@ async fn locks_never_hide_values_from_plans() {
     let mut other = Sql::start(&server).await;
     let before = sql.now().await;
 
-    // While a transaction is in flight, later reads get its lock instead of a value that may be
-    // outdated.
+    // While a transaction is in flight, reads at later timestamps return the transaction's lock
+    // instead of a value that may be outdated.
     let new = changed(&rows[4]);
     let written = changes(&table, Some(&rows[4]), Some(&new));
     let start = other.now().await;
@@ -87,13 +87,15 @@ async fn locks_never_hide_values_from_plans() {
     assert_eq!(found.unwrap()[1], Value::Int(99));
     rows[4] = new;
 
-    // The writer crashed before committing its secondary keys, so readers commit them.
+    // The writer never commits its secondary keys, as if it had crashed, so the readers commit
+    // them.
     for (plan, range) in access_paths(&table, 5) {
         select_checked(&mut sql, &table, &rows, &plan, &[range]).await;
     }
     assert_eq!(row_by_id(&mut sql, before, &table, 5).await.unwrap()[1], Value::Int(-5));
 
-    // A writer that crashed before committing its primary leaves no data and does not block others.
+    // A writer that crashed before committing its primary key leaves no data and does not block
+    // other transactions.
     let new = changed(&row(6));
     let written = Changes::from_iter(changes(&table, Some(&rows[5]), Some(&new)));
     let start = other.now().await;

@@ -1,13 +1,13 @@
 //! Emulates TinySQL to test the requests that a SQL layer sends, from startup through to statistics
-//! collection. Plans are built by hand, and results are checked against the oracle from the
-//! coprocessor's tests.
+//! collection. Plans are built by hand. Results are checked against the oracle, a reference
+//! implementation from the coprocessor's tests.
 
 mod client;
 mod history;
 mod index;
 mod locks;
 mod snapshots;
-// Only the coprocessor's own tests use all of the oracle.
+// These tests use only part of the oracle. The coprocessor's own tests use all of it.
 #[allow(dead_code, reason = "shared with the tests of another crate")]
 #[path = "../../../../coprocessor/tests/it/oracle/mod.rs"]
 mod oracle;
@@ -50,8 +50,8 @@ fn table() -> Table {
     Table { id: 24, columns, handle: Some(0), indexes }
 }
 
-/// Returns the row with the given ID. Every tenth row has a NULL `b`, and rows with odd IDs predate
-/// column `d`.
+/// Returns the row with the given ID. Every tenth row has a NULL `b`. Rows with odd IDs have no
+/// value for `d`, as if they were written before that column was added.
 fn row(id: i64) -> Row {
     let b = if id % 10 == 0 { Value::Null } else { Value::text(&format!("x{id}")) };
     let values = vec![
@@ -147,7 +147,7 @@ async fn bootstrap_flag_is_visible_to_later_session() {
     assert_eq!(second.get(now, &bootstrap_key()).await.as_deref(), Some(&b"1"[..]));
 }
 
-/// Returns all columns of a row, or `None` if it does not exist.
+/// Returns all columns of a row, or `None` if the row does not exist.
 async fn row_by_id(sql: &mut Sql, at: u64, table: &Table, id: i64) -> Option<Vec<Value>> {
     let scan = plan::table_scan(table.id, plan::infos(table), false);
     let plan = plan::plan(vec![scan], 0..table.columns.len());

@@ -17,7 +17,7 @@ use super::{
 /// The coprocessor request type for DAG plans.
 const DAG: i64 = 103;
 
-/// One region's result for its share of a request.
+/// The result for the part of a request that falls within one region.
 #[derive(Debug)]
 pub(super) struct Part {
     pub(super) ranges: Vec<KeyRange>,
@@ -26,7 +26,7 @@ pub(super) struct Part {
 
 impl Sql {
     /// Runs a plan over `ranges` at timestamp `at`. Returns one result per region, since TinySQL
-    /// merges them itself.
+    /// merges the results itself.
     pub(super) async fn select(
         &mut self,
         at: u64,

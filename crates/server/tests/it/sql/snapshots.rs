@@ -1,5 +1,5 @@
-//! Tests that aggregates read a consistent snapshot while the table is written, its regions are
-//! split and their leaders move.
+//! Tests that aggregates read a consistent snapshot during concurrent writes, region splits and
+//! leader transfers.
 
 use std::sync::{
     Arc, Mutex,
@@ -29,8 +29,8 @@ const ROWS: i64 = 120;
 const WRITERS: i64 = 3;
 const TRANSFERS: i64 = 40;
 
-/// Returns the plans that readers run repeatedly. The first computes the row count and the sum of
-/// `u`.
+/// Returns the plans that readers run repeatedly. The first plan computes the row count and the sum
+/// of column `u`.
 fn plans(table: &Table) -> Vec<(DagRequest, KeyRange)> {
     let rows = |desc| table_scan(table.id, infos(table), desc);
     let sum = |at| aggregate(ExprType::Sum, field_type(Kind::Int), vec![column_ref(table, at)]);
@@ -49,7 +49,8 @@ fn plans(table: &Table) -> Vec<(DagRequest, KeyRange)> {
     ]
 }
 
-/// Transfers an amount of `u` from one row to another, retrying on write conflicts.
+/// Treats column `u` as an account balance and transfers an amount from one row to another,
+/// retrying on write conflicts.
 async fn transfer(sql: &mut Sql, table: &Table, from: i64, to: i64, history: &Mutex<History>) {
     loop {
         let start = sql.now().await;
@@ -58,7 +59,7 @@ async fn transfer(sql: &mut Sql, table: &Table, from: i64, to: i64, history: &Mu
         for (id, gain) in [(from, -3), (to, 3)] {
             let values = row_by_id(sql, start, table, id)
                 .await
-                .expect("row should exist, since none is ever deleted");
+                .expect("row should exist, since rows are never deleted");
             let old = Row { values: values.into_iter().map(Some).collect(), ..super::row(id) };
             let mut new = old.clone();
             let Some(Value::Int(balance)) = old.values[4] else { panic!("{old:?}") };

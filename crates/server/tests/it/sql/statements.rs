@@ -43,7 +43,8 @@ async fn multi_region_selects_match_oracle() {
     let rows_of = |desc| table_scan(table.id, infos(&table), desc);
     let every = 0..table.columns.len();
 
-    // Scan the stored pairs directly, as sessions do for their own metadata.
+    // Scan the stored key-value pairs directly, as a SQL session does when it reads its own
+    // metadata.
     let stored = KeyRange::new(index_prefix(table.id, 0), all[0].end.clone());
     let entries = table.entries(&rows).into_iter().map(|entry| (entry.key, entry.value));
     let now = sql.now().await;

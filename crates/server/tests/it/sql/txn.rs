@@ -14,7 +14,8 @@ use types::KeyRange;
 
 use super::client::{Region, Sql, back_off};
 
-/// A transaction's change to one key. It is sent with the TinyKV course's op numbers.
+/// A transaction's change to one key. Changes are sent with the `Op` enum values of the TinyKV
+/// course's protocol.
 #[derive(Clone, Debug)]
 pub(super) enum Change {
     Put(Vec<u8>),
@@ -50,8 +51,8 @@ impl Sql {
         }
     }
 
-    /// Scans `range` at timestamp `at`, one page at a time. A short page means that its region is
-    /// exhausted.
+    /// Scans `range` at timestamp `at`, one page at a time. A page that is not full means that the
+    /// current region has no more keys.
     pub(super) async fn scan(&mut self, at: u64, range: &KeyRange) -> Vec<(Vec<u8>, Vec<u8>)> {
         const PAGE: usize = 256;
         let mut pairs = Vec::new();
@@ -89,8 +90,8 @@ impl Sql {
         }
     }
 
-    /// Resolves a lock if its transaction has expired or finished. Otherwise backs off, so that the
-    /// caller can retry.
+    /// Resolves a lock if its transaction has expired or finished. If the transaction is still
+    /// live, backs off so that the caller can retry.
     pub(super) async fn resolve(&mut self, lock: &LockInfo) {
         let (primary, start) = (&lock.primary_lock, lock.lock_version);
         assert!(!primary.is_empty() && !lock.key.is_empty() && start != 0, "{lock:?}");
@@ -142,12 +143,12 @@ impl Sql {
         }
         let commit = self.now().await;
         let keys: Vec<_> = changes.keys().cloned().collect();
-        // Committing the primary key decides the outcome. Readers that encounter a secondary lock
-        // check the primary.
+        // Committing the primary key commits the transaction. Readers that encounter a secondary
+        // lock check the status of the primary key.
         self.commit_keys(start, commit, &keys[..1]).await.map_err(|_| Conflict)?;
         self.commit_keys(start, commit, &keys[1..])
             .await
-            .expect("secondaries should commit once the primary has");
+            .expect("secondary keys should commit after the primary key has committed");
         Ok(commit)
     }
 
