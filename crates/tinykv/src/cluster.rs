@@ -29,8 +29,8 @@ impl ClusterBuilder {
         ClusterBuilder { config, threads: 1 }.in_memory()
     }
 
-    /// Sets the number of stores. If the configuration has fixed ports, the stores listen on
-    /// consecutive ports starting there.
+    /// Sets the number of stores. If the store address has a fixed port, the first store listens on
+    /// that port, and the other stores use the following ports.
     pub fn stores(mut self, stores: usize) -> ClusterBuilder {
         self.config.node.stores = stores;
         self
@@ -43,7 +43,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Keeps all data in memory, so that it is lost when the cluster stops. This is the default.
+    /// Keeps all data in memory. The data is lost when the cluster stops. This is the default.
     pub fn in_memory(mut self) -> ClusterBuilder {
         self.config.storage.engine = EngineKind::Memory;
         self
@@ -78,11 +78,12 @@ impl ClusterBuilder {
         self
     }
 
-    /// Starts the cluster on its own threads, and returns once it is ready to serve clients.
+    /// Starts the cluster on a dedicated runtime, and returns once the cluster is ready to serve
+    /// clients.
     ///
     /// # Errors
     /// Returns an error if a port is in use, or if the data directory is locked, is corrupt or
-    /// holds foreign data.
+    /// contains files that tinykv did not create.
     pub async fn start(self) -> Result<Cluster> {
         let runtime = crate::runtime(self.threads)?;
         let server = runtime
@@ -100,8 +101,8 @@ impl ClusterBuilder {
 /// An in-process cluster: a scheduler and stores that any TiKV client can connect to. A process can
 /// run several clusters at once.
 ///
-/// Dropping the cluster stops its threads immediately, like a crash. Use [`Cluster::shutdown`] to
-/// stop it gracefully.
+/// Dropping the cluster stops its threads immediately, like a crash. Use [`Cluster::shutdown`] for
+/// a graceful shutdown.
 #[derive(Debug)]
 pub struct Cluster {
     config: Box<Config>,
@@ -172,14 +173,14 @@ impl Drop for Cluster {
     }
 }
 
-/// Formats the addresses that were bound for the configured address `listen`, keeping its host name
-/// if it has one.
+/// Formats the socket addresses in `bound` as strings. If the configured address `listen` has a
+/// host name, the strings use that name instead of the IP address.
 fn addresses(listen: &str, bound: &[SocketAddr]) -> Vec<String> {
     bound.iter().map(|bound| as_configured(listen, *bound)).collect()
 }
 
-/// Shuts down a runtime without blocking. Unlike dropping it, this is allowed inside another
-/// runtime.
+/// Shuts down a runtime without blocking. Dropping a runtime panics in an async context, but this
+/// function is safe to call there.
 pub(crate) fn stop_runtime(runtime: Arc<Runtime>) {
     if let Some(runtime) = Arc::into_inner(runtime) {
         runtime.shutdown_background();

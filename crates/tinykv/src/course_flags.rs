@@ -2,12 +2,12 @@
 //! `-x v` or `-x=v`.
 //!
 //! [`normalise`] rewrites such a command line into clap's syntax. Clap then does the parsing and
-//! reports any errors. This module defines no flags. It inspects the clap command to find out which
-//! flags take a value.
+//! reports any errors. This module defines no flags of its own, and inspects the clap command to
+//! find out which flags take a value.
 //!
-//! The accepted syntax is the same as that of Go's `flag` package. The first non-flag argument ends
-//! flag parsing. The remaining arguments are an error, because the course binaries take no
-//! positional arguments.
+//! The accepted syntax matches Go's `flag` package. The first non-flag argument ends flag parsing.
+//! Any remaining arguments cause an error, because the course binaries take no positional
+//! arguments.
 
 use std::ffi::{OsStr, OsString};
 

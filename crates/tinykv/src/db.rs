@@ -43,11 +43,11 @@ impl DbBuilder {
         self
     }
 
-    /// Opens the database in `dir`, creating it if it does not exist.
+    /// Opens the database in `dir`, creating the database if it does not exist.
     ///
     /// # Errors
     /// Returns an error if the directory is in use by another process, is corrupt, has a newer
-    /// format or holds foreign data.
+    /// format or contains files that tinykv did not create.
     pub fn open(mut self, dir: impl AsRef<Path>) -> Result<Db> {
         self.config.node.data_dir = dir.as_ref().to_path_buf();
         let runtime = crate::runtime(1)?;
@@ -69,10 +69,10 @@ impl DbBuilder {
 /// An embedded, ordered key-value database on disk.
 ///
 /// Writes return once they are durable. Concurrent writes from several threads share an fsync. The
-/// directory has the same layout as a cluster's data directory, so `tinykv dev --data DIR` can
-/// serve it later.
+/// database directory has the same layout as a cluster's data directory, so `tinykv dev --data DIR`
+/// can serve the same data later.
 ///
-/// In API mode v2, keys must include the keyspace prefix, as they do on the wire.
+/// In API mode v2, keys must include the keyspace prefix, as they do in RPCs.
 #[derive(Debug)]
 pub struct Db {
     storage: Storage,
@@ -92,7 +92,8 @@ impl Db {
         DbBuilder { config }
     }
 
-    /// Opens the database in `dir` with default settings, creating it if it does not exist.
+    /// Opens the database in `dir` with default settings, creating the database if it does not
+    /// exist.
     ///
     /// # Errors
     /// Returns the same errors as [`DbBuilder::open`].
@@ -125,7 +126,7 @@ impl Db {
         })
     }
 
-    /// The former name of [`Self::put_with_ttl`].
+    /// Deprecated alias for [`Self::put_with_ttl`].
     #[deprecated(note = "renamed to `put_with_ttl`")]
     pub fn put_for(
         &self,
@@ -215,8 +216,8 @@ impl Db {
         }
     }
 
-    /// Flushes all data to disk and closes the database. Dropping the database does the same, but
-    /// ignores errors.
+    /// Flushes all data to disk and closes the database. Dropping a `Db` also closes it, but
+    /// ignores any error.
     pub fn close(mut self) -> Result<()> {
         self.stop()
     }
@@ -317,7 +318,8 @@ fn is_transient(error: &storage::Error) -> bool {
 
 impl Drop for Db {
     fn drop(&mut self) {
-        // Safe to ignore: a failure that affects a write is reported to the caller of that write.
+        // Ignore the error. If a failure affected a write, the caller of that write has already
+        // received the error.
         let _ = self.stop();
     }
 }

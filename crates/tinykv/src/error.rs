@@ -5,8 +5,8 @@ use types::{Code, ErrorClass};
 /// The result of an operation on an embedded cluster or database.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// An error from an embedded cluster or database. It displays as one line that describes the
-/// failure. [`Error::help`] returns the remedy.
+/// An error from an embedded cluster or database. `Display` prints one line that describes the
+/// failure, and [`Error::help`] returns the remedy.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message} [{code}]")]
 pub struct Error {
@@ -30,8 +30,8 @@ impl Error {
         self.code.entry().retryable
     }
 
-    /// Returns whether the outcome of a write is unknown. In that case, retry the write only if it
-    /// is idempotent.
+    /// Returns whether a write may or may not have been applied. An undetermined write is safe to
+    /// retry only if it is idempotent.
     pub fn is_undetermined(&self) -> bool {
         self.class == Some(ErrorClass::Undetermined)
     }

@@ -2,7 +2,7 @@
 //!
 //! - [`Cluster`] runs a scheduler and stores in the current process and accepts connections from
 //!   any TiKV client. It is intended for tests.
-//! - [`Db`] runs the same store without networking, as an embedded database.
+//! - [`Db`] runs a single store without networking, as an embedded database.
 //!
 //! ```
 //! # fn main() -> tinykv::Result<()> {

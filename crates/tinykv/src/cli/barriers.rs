@@ -15,11 +15,11 @@ use super::{
     pd::{self, Method},
 };
 
-/// The service safe point entry that holds the txn safe point. It is not a barrier, and cannot be
-/// removed.
+/// The service ID under which the scheduler lists the txn safe point. This entry is not a barrier,
+/// and cannot be removed.
 const GC_WORKER: &str = "gc_worker";
 
-/// An expiry time after this one (the year 9999) means that the barrier never expires.
+/// The end of the year 9999, in Unix seconds. A barrier with a later expiry time never expires.
 const NEVER_AFTER_SECONDS: u64 = 253_402_300_799;
 
 /// Arguments for `tinykv barriers`.
@@ -39,7 +39,7 @@ pub(super) struct BarriersArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Remove a barrier, so that garbage collection can advance past it.
+    /// Remove a GC barrier, so that garbage collection can advance past its safe point.
     Remove {
         /// Name of the barrier to remove.
         name: String,
@@ -51,7 +51,8 @@ enum Action {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Barrier {
     name: String,
-    /// Garbage collection keeps the versions that a read at this timestamp needs.
+    /// The barrier's timestamp. Garbage collection keeps the MVCC versions that are visible at this
+    /// timestamp.
     safe_point: u64,
     /// The age of the safe point, relative to the current wall-clock time.
     age_seconds: u64,
@@ -104,7 +105,7 @@ pub(super) fn parse(response: &Value, now_ms: u64) -> Vec<Barrier> {
     barriers
 }
 
-/// Formats `barriers` for output. Returns an empty string if there are none.
+/// Formats `barriers` for output. Returns an empty string if there are no barriers.
 pub(super) fn show(barriers: &[Barrier], format: Format) -> String {
     let row = |barrier: &Barrier, seconds: fn(u64) -> String| {
         vec![

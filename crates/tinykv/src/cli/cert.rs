@@ -52,7 +52,7 @@ pub(super) struct CertArgs {
 enum CertCommand {
     /// Create a certificate authority (ca.pem and ca-key.pem).
     Ca {
-        /// Directory to write the CA files to. It is created if it does not exist.
+        /// Directory to write the CA files to. The directory is created if it does not exist.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
         /// Validity period of the CA certificate, in days.
@@ -64,11 +64,12 @@ enum CertCommand {
     /// The certificate's role is recorded in roles.toml. An existing certificate with the same name
     /// is replaced.
     Issue {
-        /// Directory that contains the CA. The new files are written there too.
+        /// Directory that contains the CA. The new certificate and key are also written to this
+        /// directory.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// Name of the node or client. It is used as the certificate's common name and in the file
-        /// names.
+        /// Name of the node or client. The name becomes the certificate's common name and part of
+        /// the file names.
         #[arg(long, value_name = "NAME")]
         name: String,
         /// Role to grant to the certificate. Use peer for nodes.
@@ -111,7 +112,8 @@ pub(super) fn run(global: &Global, args: CertArgs) -> Result<(), CliError> {
         }
         CertCommand::Issue { dir, name, role, prefix, mut hosts, days } => {
             match &prefix {
-                // An unset variable in a script must not grant access to all keys.
+                // Reject an empty prefix. It usually comes from an unset shell variable, and would
+                // silently grant access to all keys.
                 Some(Key(key)) if key.is_empty() => {
                     return Err(CliError::usage(
                         "--prefix must not be empty; omit it to grant access to all keys",
@@ -166,8 +168,8 @@ fn advice(files: Files, roles: &Path, now: Duration) -> String {
     text
 }
 
-/// Formats the paths of the created files. Plain and JSON output label each path with the option or
-/// setting that takes it.
+/// Formats the paths of the created files. Plain and JSON output label each path as `ca`, `cert`,
+/// `key` or `roles`.
 fn format_files(files: &[(&str, PathBuf)], format: Format) -> String {
     let line = |(label, path): &(&str, PathBuf)| format!("{label}\t{}\n", path.display());
     match format {
@@ -203,7 +205,7 @@ fn with_role(text: &str, name: &str, role: Role, prefix: Option<&Key>) -> String
     let others: String = text.lines().filter(is_other).map(|line| format!("{line}\n")).collect();
     let role = role.to_possible_value().expect("every role should have a name");
     let prefix = prefix.map(|Key(key)| format!(" {}", escape(key))).unwrap_or_default();
-    // A JSON string is also a valid TOML string.
+    // Quote the value as a JSON string, which is also a valid TOML string.
     format!("{others}\"{name}\" = {}\n", json!(format!("{}{prefix}", role.get_name())))
 }
 

@@ -1,11 +1,13 @@
 //! `tinykv bench competition`: runs the TinyKV course's competition workload against an in-process
 //! cluster.
 //!
-//! The workload uses three stores and sixteen clients. Raft logs are compacted beyond 100 entries,
-//! and regions split beyond 300 bytes. Task `j` puts the value `x j y` under a key made of the
-//! two-digit client number and the eight-digit `j`. Half of the tasks then read the key back. Each
-//! client's keys increase, so it always writes at the end of its key range, which creates thousands
-//! of regions. The score is tasks per second.
+//! The workload uses three stores and sixteen clients. A Raft log is compacted when it exceeds 100
+//! entries, and a region splits when it exceeds 300 bytes. Task `j` writes the value `x j y`. The
+//! key is the two-digit client number followed by `j` as eight digits. Half of the tasks then read
+//! the key back.
+//!
+//! Each client writes increasing keys, so its last region keeps splitting. A run creates thousands
+//! of regions. The score is the throughput in tasks per second.
 
 use std::{
     io::Write,
@@ -152,7 +154,8 @@ async fn run_client(
         let key = Bytes::from(format!("{number:02}{task:08}"));
         raw.put(key.clone(), format!("x {task} y")).await?;
         stats.puts.push(shared.clock.monotonic() - start);
-        // Read back every second key. The workload does not specify which half is read.
+        // Read back every second key. The workload requires reading half of the keys, but does not
+        // specify which half.
         if task.is_multiple_of(2) {
             stats.gets += 1;
             if raw.get(key.clone()).await?.is_none() {

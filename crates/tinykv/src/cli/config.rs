@@ -80,9 +80,8 @@ pub(super) fn run(global: &Global, args: ConfigArgs) -> Result<(), CliError> {
 /// defaults, `--config-file`, the environment, `--config` and the subcommand's `flags`.
 ///
 /// # Errors
-/// Returns an error if the file cannot be read or a source is invalid. The error lists all problems
-/// and has exit code 3, or 7 if the only problems are features that this version does not
-/// implement.
+/// Returns an error that lists all problems if the file cannot be read or a source is invalid. The
+/// exit code is 7 if every problem is an unimplemented feature, and 3 otherwise.
 pub(super) fn load(
     global: &Global,
     base: Base,
@@ -147,7 +146,7 @@ fn sources(
     })
 }
 
-/// Returns the environment variables, skipping those that are not valid Unicode.
+/// Returns the environment variables, skipping any variable that is not valid Unicode.
 pub(super) fn environment() -> Vec<(String, String)> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -294,9 +293,9 @@ mod tests {
     #[test]
     fn check_counts_settings_and_shows_warnings() {
         let loaded = loaded("[memory]\nlimit = \"1GB\"\n[rocksdb]\nmax-open-files = 1\n");
-        insta::assert_snapshot!(format_check_result(Path::new("tinykv.toml"), &loaded, Format::Table), @"
-        warn[TK1024]: tinykv.toml:4:1 rocksdb.max-open-files has no effect here
-          try    they are TiKV's or PD's; `tinykv config sample` prints ours
+        insta::assert_snapshot!(format_check_result(Path::new("tinykv.toml"), &loaded, Format::Table), @r"
+        warn[TK1024]: tinykv.toml:4:1 rocksdb.max-open-files has no effect in tinykv
+          try    remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
         tinykv.toml: valid, 1 setting, 1 warning
         ");
         let json: serde_json::Value =
@@ -315,12 +314,12 @@ mod tests {
         };
         let error = exit(&["initial-cluster=a,b", "server.adr=y"]);
         assert_eq!((error.exit(), error.code()), (Exit::Config, Some(Code::NotAvailableYet)));
-        insta::assert_snapshot!(error.to_text(super::super::output::Style::Plain), @"
-        error[TK1023]: --config initial-cluster=a,b: initial-cluster names schedulers by their peer-urls, which they do not have here
-          cause  The option is part of the interface, the feature behind it is not built yet.
-          try    list their client-urls in scheduler.initial-cluster
+        insta::assert_snapshot!(error.to_text(super::super::output::Style::Plain), @r"
+        error[TK1023]: --config initial-cluster=a,b: initial-cluster lists peer URLs, which tinykv schedulers do not have
+          cause  The option requests a feature that this version of tinykv does not implement, and ignoring it would be unsafe.
+          try    list the members' client-urls in scheduler.initial-cluster
         error[TK1021]: --config server.adr=y: unknown setting server.adr
-          cause  The name is not one of this version's settings.
+          cause  The configuration file, an environment variable or a flag names a setting that this version of tinykv does not have.
           try    server.addr
         ");
         assert_eq!(exit(&["initial-cluster=a,b"]).exit(), Exit::Refused);

@@ -1,5 +1,5 @@
-//! Confirmation prompts for irreversible operations. A prompt is shown only on a terminal, so
-//! scripts never block on one.
+//! Confirmation prompts for irreversible operations. The prompt appears only on a terminal, so a
+//! script never blocks waiting for input.
 
 use std::io::{self, IsTerminal as _, Write as _};
 

@@ -9,8 +9,13 @@
 //! - They shut down gracefully.
 //! - They report all configuration errors at once.
 //!
-//! The exit code is 0 after SIGTERM, 1 after other signals and failures, 2 for usage errors, 3 for
-//! configuration errors and 7 for rejected operations, such as the use of an unimplemented feature.
+//! The exit codes are:
+//!
+//! - 0 after SIGTERM.
+//! - 1 after any other signal, and for runtime failures.
+//! - 2 for usage errors.
+//! - 3 for configuration errors.
+//! - 7 for rejected operations, such as the use of an unimplemented feature.
 
 use std::{
     ffi::OsString,
@@ -100,8 +105,8 @@ struct SchedulerFlags {
     /// Advertised URL for peer traffic. Accepted for compatibility and ignored.
     #[arg(long, value_name = "URL")]
     advertise_peer_urls: Option<String>,
-    /// Initial scheduler membership. Only a single member is supported here. For several members,
-    /// list their client URLs in scheduler.initial-cluster in a configuration file.
+    /// Initial scheduler membership. This flag supports only a single member. To run several
+    /// members, list their client URLs under scheduler.initial-cluster in a configuration file.
     #[arg(long, value_name = "NAME=URL,...")]
     initial_cluster: Option<String>,
     /// Log level: debug, info, warn, error or fatal [default: info].
@@ -153,8 +158,8 @@ pub fn tinyscheduler_server() -> ExitCode {
     main::<SchedulerFlags>()
 }
 
-/// Returns the entry point of the course binary that this process was invoked as, if any. Packages
-/// install both names as links to `tinykv`.
+/// Returns the entry point of the course binary that `argv[0]` names, if any. Packages install
+/// `tinykv-server` and `tinyscheduler-server` as links to `tinykv`.
 pub(super) fn entry_point_for_argv0() -> Option<fn() -> ExitCode> {
     let path = std::env::args_os().next()?;
     match Path::new(&path).file_name()?.to_str()? {
@@ -173,8 +178,8 @@ fn main<F: CommandFactory + FromArgMatches + Into<Program>>() -> ExitCode {
     match parse::<F>(std::env::args_os()) {
         Ok(flags) => run(flags.into()),
         Err(error) => {
-            // Print the help text or the usage error. If stderr is closed, there is nowhere to
-            // report that.
+            // Print the help text or the usage error. Ignore write errors, because they cannot be
+            // reported if stderr is closed.
             let _ = error.print();
             ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(Exit::Usage as u8))
         }
@@ -254,7 +259,7 @@ impl From<SchedulerFlags> for Program {
     }
 }
 
-/// Converts the flags that were passed into setting overrides. As in the course binaries, an empty
+/// Converts command-line flags into setting overrides. As in the original Go binaries, an empty
 /// value selects the default.
 fn to_overrides<const N: usize>(settings: [(&str, &str, Option<String>); N]) -> Vec<Flag> {
     settings
@@ -275,7 +280,7 @@ fn run(program: Program) -> ExitCode {
     match try_run(program) {
         Ok(code) => code,
         Err(error) => {
-            // The course binaries exit with 1 on any failure. Keep distinct codes only for usage
+            // The original Go binaries exit with 1 on any failure. Do the same, except for usage
             // errors, configuration errors and rejected operations.
             let exit = match error.exit() {
                 exit @ (Exit::Ok | Exit::Usage | Exit::Config | Exit::Refused) => exit,
@@ -324,7 +329,8 @@ fn try_run(program: Program) -> Result<ExitCode, CliError> {
     })
 }
 
-/// Returns default global options for error reporting. The course binaries have no flags for them.
+/// Returns the default global options, which error reporting needs. The course binaries have no
+/// flags that set these options.
 fn default_global() -> Global {
     Global {
         named_endpoints: Vec::new(),

@@ -6,7 +6,8 @@
 //! output uses separate `_hex` fields for bytes that are not valid UTF-8 (see `output.rs`).
 //!
 //! Key arguments may contain escape sequences. Value arguments are taken literally, because values
-//! are often JSON with backslashes of their own. Binary values are read from standard input (`-`).
+//! are often JSON documents that contain backslashes. Binary values are read from standard input
+//! (`-`).
 
 use std::{
     future::Future,
@@ -67,7 +68,7 @@ pub(super) struct GetArgs {
     #[arg(long)]
     bare: bool,
     #[command(flatten)]
-    space: ScopeArgs,
+    scope: ScopeArgs,
 }
 
 /// Arguments for `tinykv put`.
@@ -76,14 +77,14 @@ pub(super) struct PutArgs {
     /// Key to write: text with optional \x00 escapes, or hexadecimal with a 0x prefix.
     #[arg(value_parser = parse_key)]
     key: Key,
-    /// Value to write, taken literally. Use - to read it from standard input.
+    /// Value to write, taken literally. Use - to read the value from standard input.
     #[arg(allow_negative_numbers = true)]
     value: String,
     /// Time to live (TTL) after which the key expires. Requires API mode v1ttl or v2.
     #[arg(long, value_name = "DURATION", value_parser = output::parse_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
-    space: ScopeArgs,
+    scope: ScopeArgs,
 }
 
 /// Arguments for `tinykv delete`.
@@ -99,7 +100,7 @@ pub(super) struct DeleteArgs {
     #[arg(long, requires = "prefix")]
     yes: bool,
     #[command(flatten)]
-    space: ScopeArgs,
+    scope: ScopeArgs,
 }
 
 /// Arguments for `tinykv delete-range`.
@@ -119,7 +120,7 @@ pub(super) struct DeleteRangeArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    space: ScopeArgs,
+    scope: ScopeArgs,
 }
 
 /// Arguments for `tinykv scan`.
@@ -144,7 +145,7 @@ pub(super) struct ScanArgs {
     #[arg(long, value_name = "KEY", value_parser = parse_key, conflicts_with_all = ["start", "end"])]
     prefix: Option<Key>,
     #[command(flatten)]
-    space: ScopeArgs,
+    scope: ScopeArgs,
 }
 
 /// Arguments for `tinykv cas`.
@@ -156,10 +157,10 @@ pub(super) struct CasArgs {
     /// Key to update: text with optional \x00 escapes, or hexadecimal with a 0x prefix.
     #[arg(value_parser = parse_key)]
     key: Key,
-    /// Expected current value, taken literally. Omit it with --absent.
+    /// Expected current value, taken literally. Omit this argument when using --absent.
     #[arg(value_name = "EXPECTED", allow_negative_numbers = true)]
     first: String,
-    /// New value, taken literally. Use - to read it from standard input.
+    /// New value, taken literally. Use - to read the value from standard input.
     #[arg(value_name = "NEW", allow_negative_numbers = true)]
     second: Option<String>,
     /// Set the key only if it does not exist.
@@ -169,7 +170,7 @@ pub(super) struct CasArgs {
     #[arg(long, value_name = "DURATION", value_parser = output::parse_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
-    space: ScopeArgs,
+    scope: ScopeArgs,
 }
 
 /// A parsed data command.
@@ -232,19 +233,19 @@ pub(super) enum Op {
 
 /// Runs `tinykv get KEY`.
 pub(super) fn get(global: &Global, args: GetArgs) -> Result<(), CliError> {
-    run(global, &args.space, Op::Get { key: args.key.0, bare: args.bare })
+    run(global, &args.scope, Op::Get { key: args.key.0, bare: args.bare })
 }
 
 /// Runs `tinykv put KEY VALUE`.
 pub(super) fn put(global: &Global, args: PutArgs) -> Result<(), CliError> {
-    run(global, &args.space, Op::Put { key: args.key.0, value: value(args.value)?, ttl: args.ttl })
+    run(global, &args.scope, Op::Put { key: args.key.0, value: value(args.value)?, ttl: args.ttl })
 }
 
 /// Runs `tinykv delete KEY`.
 pub(super) fn delete(global: &Global, args: DeleteArgs) -> Result<(), CliError> {
     match (args.key, args.prefix) {
-        (_, Some(Key(prefix))) => delete_keys(global, &args.space, prefix_range(prefix), args.yes),
-        (Some(Key(key)), None) => run(global, &args.space, Op::Delete { key }),
+        (_, Some(Key(prefix))) => delete_keys(global, &args.scope, prefix_range(prefix), args.yes),
+        (Some(Key(key)), None) => run(global, &args.scope, Op::Delete { key }),
         (None, None) => Err(CliError::usage("delete requires a key or --prefix")),
     }
 }
@@ -255,24 +256,24 @@ pub(super) fn delete_range(global: &Global, args: DeleteRangeArgs) -> Result<(),
     if range.is_empty() {
         return Err(CliError::usage("the key range is empty: START must be less than END"));
     }
-    delete_keys(global, &args.space, range, args.yes)
+    delete_keys(global, &args.scope, range, args.yes)
 }
 
 /// Deletes all keys in `range`. Unless `yes` is set, first counts the keys (up to one scan page)
 /// and asks for confirmation.
 fn delete_keys(
     global: &Global,
-    space: &ScopeArgs,
+    scope: &ScopeArgs,
     range: KeyRange,
     yes: bool,
 ) -> Result<(), CliError> {
     if !yes {
         let found = block_on(async {
-            let client = space.connect(global).await?;
+            let client = scope.connect(global).await?;
             let (page, direction) = (limits::CLIENT_SCAN_PAGE, Direction::Forward);
-            Ok(match space.mode(&client).await? {
+            Ok(match scope.mode(&client).await? {
                 KeyMode::Raw => {
-                    let raw = client.raw().with_cf(space.cf);
+                    let raw = client.raw().with_cf(scope.cf);
                     raw.scan_with(range.clone(), page, direction, true).await?.len()
                 }
                 KeyMode::Txn => {
@@ -284,7 +285,7 @@ fn delete_keys(
         let many = if found < limits::CLIENT_SCAN_PAGE { "" } else { "more than " };
         confirm(yes, &format!("Delete {many}{}?", output::count(found, "key")))?;
     }
-    run(global, space, Op::DeleteRange { range })
+    run(global, scope, Op::DeleteRange { range })
 }
 
 /// Runs `tinykv scan [START] [END]`.
@@ -297,7 +298,7 @@ pub(super) fn scan(global: &Global, args: ScanArgs) -> Result<(), CliError> {
     let direction = if args.reverse { Direction::Reverse } else { Direction::Forward };
     run(
         global,
-        &args.space,
+        &args.scope,
         Op::Scan { range, limit: args.limit, direction, keys_only: args.keys_only },
     )
 }
@@ -312,7 +313,7 @@ pub(super) fn cas(global: &Global, args: CasArgs) -> Result<(), CliError> {
         }
         (true, Some(_)) => return Err(cas_usage("EXPECTED cannot be used with --absent")),
     };
-    run(global, &args.space, Op::Cas { key: args.key.0, expected, new: value(new)?, ttl: args.ttl })
+    run(global, &args.scope, Op::Cas { key: args.key.0, expected, new: value(new)?, ttl: args.ttl })
 }
 
 fn cas_usage(message: &str) -> CliError {
@@ -331,20 +332,20 @@ fn value(text: String) -> Result<Bytes, CliError> {
     if text != "-" {
         return Ok(text.into());
     }
-    // Read one byte past the limit, so that the client rejects an oversized value with its usual
-    // error.
+    // Read one byte more than the size limit, so that the client detects an oversized value and
+    // returns its usual error.
     let mut value = Vec::new();
     io::stdin().lock().take(limits::VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut value)?;
     Ok(value.into())
 }
 
-fn run(global: &Global, space: &ScopeArgs, op: Op) -> Result<(), CliError> {
+fn run(global: &Global, scope: &ScopeArgs, op: Op) -> Result<(), CliError> {
     block_on(async {
-        let client = space.connect(global).await?;
+        let client = scope.connect(global).await?;
         let mut out = io::BufWriter::new(io::stdout().lock());
-        match space.mode(&client).await? {
+        match scope.mode(&client).await? {
             KeyMode::Raw => {
-                let raw = client.raw().with_cf(space.cf);
+                let raw = client.raw().with_cf(scope.cf);
                 perform(&op, &raw, global.output, &mut out).await?
             }
             KeyMode::Txn => {
@@ -375,7 +376,7 @@ impl ScopeArgs {
     }
 
     /// Returns the key mode to use. `--raw` or `--txn` takes precedence over the cluster's key
-    /// mode. The default is raw.
+    /// mode. If the cluster has no key mode yet, the default is raw.
     pub(super) async fn mode(&self, client: &Client) -> Result<KeyMode, CliError> {
         Ok(match (self.raw, self.txn) {
             (true, _) => KeyMode::Raw,
@@ -415,8 +416,8 @@ pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
     let options = client::Options {
         call: client::CallOptions {
             timeout: global.timeout,
-            // Scale the per-attempt timeout with `--timeout`, so that a slow store gets more time
-            // too.
+            // Scale the per-attempt timeout with `--timeout`, so that a longer timeout also gives a
+            // slow store more time to respond.
             attempt: defaults.call.attempt.max(global.timeout / 2),
             ..defaults.call
         },
@@ -439,8 +440,8 @@ pub(super) async fn connect(global: &Global) -> Result<Client, CliError> {
     }
 }
 
-/// Executes a data command with the raw API and prints its result. Returns the number of pairs for
-/// a scan, and 1 otherwise.
+/// Executes a data command with the raw API and prints its result. Returns the number of pairs
+/// printed for a scan, and 1 for any other command.
 pub(super) async fn perform(
     op: &Op,
     raw: &RawClient,
@@ -527,7 +528,8 @@ pub(super) async fn scan_pages(
         };
         match direction {
             Direction::Forward => range.start = [&last.key[..], &[0]].concat().into(),
-            // No key precedes the empty key, and an empty end key would mean an unbounded range.
+            // The reverse scan ends at the empty key. Using that key as the next end key would make
+            // the range unbounded.
             Direction::Reverse if last.key.is_empty() => return Ok(printed),
             Direction::Reverse => range.end = last.key.clone(),
         }
@@ -538,8 +540,8 @@ pub(super) fn not_found(key: &[u8]) -> CliError {
     CliError::new(Code::KeyNotFound, format!("key not found: {}", escape(key)))
 }
 
-/// Builds the error for a failed compare-and-swap. It omits the values, because errors end up in
-/// logs.
+/// Builds the error for a failed compare-and-swap. The message omits the values, because errors are
+/// often logged and values may be sensitive.
 fn mismatch(key: &[u8], previous: Option<&[u8]>) -> CliError {
     let cause = match previous {
         Some(_) => "The key's current value differs from the expected value.",
@@ -732,14 +734,14 @@ mod tests {
     #[test]
     fn errors_include_key_but_not_value() {
         insta::assert_snapshot!(not_found(b"a\x00").to_text(Style::Plain), @r"
-        error[TK4001]: no such key: a\x00
-          cause  Nothing was written under it, or it was deleted or has expired.
-          try    `tinykv scan` lists keys
+        error[TK4001]: key not found: a\x00
+          cause  The key was never written, was deleted, or has expired.
+          try    run `tinykv scan` to list keys
         ");
         insta::assert_snapshot!(mismatch(b"k", Some(b"secret")).to_text(Style::Plain), @r"
-        error[TK4002]: the value of k is not the expected one
-          cause  The key has another value.
-          try    read it again and decide
+        error[TK4002]: compare-and-swap failed for key k
+          cause  The key's current value differs from the expected value.
+          try    read the current value, and retry if the update still applies
         ");
     }
 
@@ -761,7 +763,7 @@ mod tests {
         else {
             panic!()
         };
-        assert_eq!(args.space.cf, Cf::Write);
+        assert_eq!(args.scope.cf, Cf::Write);
         assert_eq!(prefix_range(args.prefix.unwrap().0), KeyRange::new("a", "b"));
         assert_eq!(prefix_range(Bytes::from_static(b"\xff")), KeyRange::new(&b"\xff"[..], ""));
         for wrong in [
@@ -788,8 +790,8 @@ mod tests {
         ));
         assert!(parse(&["k"]).is_err());
         insta::assert_snapshot!(cas_usage("EXPECTED cannot be used with --absent").to_text(Style::Plain), @r"
-        error[TK4108]: with --absent there is no EXPECTED value
-          cause  It names something that does not exist, lacks something, or asks for what can't be done.
+        error[TK4108]: EXPECTED cannot be used with --absent
+          cause  The request has a missing or invalid argument, refers to something that does not exist, or is not allowed in the current state.
           try    tinykv cas KEY EXPECTED NEW, or: tinykv cas --absent KEY NEW
         ");
     }

@@ -37,11 +37,11 @@ const ROUNDS: usize = 16;
 /// The size of each write in the fsync test, comparable to a small Raft log entry.
 const SYNCED_BYTES: usize = 4096;
 
-/// The warning threshold for fsync latency. Above it, fsync dominates write latency.
+/// The warning threshold for fsync latency. Above this threshold, fsync dominates write latency.
 const SYNC_WARN: Duration = Duration::from_millis(10);
 
-/// The warning threshold for the round-trip time to the scheduler. Above it, fetching timestamps
-/// dominates transaction latency.
+/// The warning threshold for the round-trip time to the scheduler. Above this threshold, fetching
+/// timestamps dominates transaction latency.
 const ROUND_TRIP_WARN: Duration = Duration::from_millis(10);
 
 /// The warning threshold for skew between the local clock and the scheduler's timestamps.
@@ -109,14 +109,14 @@ pub(super) fn run(global: &Global, args: DoctorArgs) -> Result<(), CliError> {
             "run `tinykv config check FILE` to list all problems",
         )),
     }
-    // The local certificates are checked even if the cluster is unreachable, because they may be
-    // the cause.
+    // Check the local certificates even if the cluster is unreachable, because a bad certificate
+    // may have caused the connection failure.
     let own = config::security(global).ok().and_then(|security| security.report());
     let mut tls = Reports { own, nodes: Vec::new() };
     match block_on(probe_cluster(global, &mut tls)) {
         Ok(found) => findings.extend(found),
-        // The cluster cannot be reached without valid settings, and the settings error is reported
-        // above.
+        // Invalid settings also prevent connecting to the cluster. The settings error is already in
+        // `findings`, so do not report it twice.
         Err(_) if config::client_settings(global).is_err() => {}
         // The user pressed Ctrl-C.
         Err(error) if error.code().is_none() => return Err(error),
@@ -237,7 +237,7 @@ fn check_fsync_latency(median: Duration) -> Finding {
     }
 }
 
-/// Measures the latency of `ROUNDS` small writes to a temporary file, each followed by an fsync.
+/// Measures the latency of `SAMPLES` small writes to a temporary file, each followed by an fsync.
 fn measure_fsync_latencies(dir: &Path) -> io::Result<Vec<Duration>> {
     let (clock, mut file) = (RealClock::new(), tempfile::tempfile_in(dir)?);
     let mut times = Vec::new();
@@ -255,12 +255,13 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
-/// Checks the cluster, and replaces `tls` with the certificate reports collected from it.
+/// Runs the cluster checks. Overwrites `tls` with the certificate reports of this command and of
+/// all reachable nodes.
 async fn probe_cluster(global: &Global, tls: &mut Reports) -> Result<Vec<Finding>, CliError> {
     let (client, clock) = (connect(global).await?, RealClock::new());
     let mut facts = Facts::gather(global, &client).await?;
-    // Certificate problems get their own findings. Take them out, so that they are not also listed
-    // as cluster problems.
+    // Move the TLS reports out of `snapshot`. Certificate problems get their own findings, and
+    // should not also be listed as cluster problems.
     *tls = std::mem::take(&mut facts.tls);
     let mut findings = Vec::new();
     if facts.tso_available {
@@ -298,7 +299,8 @@ fn check_certificates(tls: &Reports, now: Duration) -> Vec<Finding> {
     if let (true, Some(first)) = (findings.is_empty(), tls.first_to_expire()) {
         findings.push(Finding::good("tls", first.describe(now)));
     }
-    // Running without roles is valid and matches TiKV, so the warning does not fail the check.
+    // Running without roles is valid and matches TiKV. Print the warning, but mark the finding as
+    // passed.
     findings.extend(tls.roles_warning().map(|warning| Finding { good: true, ..finding(warning) }));
     findings
 }
@@ -316,8 +318,8 @@ fn check_round_trip(median: Duration) -> Finding {
     }
 }
 
-/// Checks the skew between the local clock and a timestamp from the scheduler. Timestamps track the
-/// scheduler's clock gradually, so they can also lag behind it for a while.
+/// Checks the skew between the local clock and a timestamp from the scheduler. The TSO follows the
+/// scheduler's clock gradually, so a temporary lag of the TSO also shows up as skew.
 fn check_clock_skew(local_ms: u64, scheduler_ms: u64) -> Finding {
     let skew_ms = local_ms.abs_diff(scheduler_ms);
     let found = format!(
@@ -361,10 +363,10 @@ mod tests {
     #[test]
     fn remedy_is_printed_below_finding() {
         let findings = [check_open_files(None), check_fsync_latency(Duration::from_millis(20))];
-        insta::assert_snapshot!(to_text(&findings, Style::Plain), @"
-        ok  files  a process may have any number of files open
-        !   disk   a small write is on the disk after 20.0 ms
-            try  a disk that syncs faster: every write waits for that; `tinykv bench disk` measures it
+        insta::assert_snapshot!(to_text(&findings, Style::Plain), @r"
+        ok  files  the open-file limit is unlimited
+        !   disk   median fsync latency is 20.0 ms
+            try  use a disk with lower fsync latency, because every write waits for an fsync; measure it with `tinykv bench disk`
         ");
     }
 }

@@ -4,9 +4,10 @@
 //! `try`. The first line is self-contained, so it can be found with grep. With `-o json`, the same
 //! fields form a single object. Errors always go to stderr, because stdout is reserved for data.
 //!
-//! Invariant: each code in the error catalogue maps to exactly one exit code ([`Exit::of`]), and
-//! scripts may rely on both. This module never retries. The client has exhausted its retries by the
-//! time an error gets here.
+//! Invariant: each error code in the catalogue maps to exactly one exit code ([`Exit::of`]).
+//! Scripts may rely on error codes and exit codes being stable.
+//!
+//! This module never retries. The client has exhausted its retries before it returns an error.
 
 use std::{fmt, io, process::ExitCode};
 
@@ -26,7 +27,7 @@ pub enum Exit {
     Ok = 0,
     /// The command failed for a reason that has no more specific exit code.
     Failed = 1,
-    /// The command line, or a request built from it, is invalid.
+    /// The command line is invalid, or it produced an invalid request.
     Usage = 2,
     /// The configuration is invalid.
     Config = 3,
@@ -36,7 +37,8 @@ pub enum Exit {
     NotFound = 5,
     /// A compare-and-swap or transaction conflicted with another writer.
     Conflict = 6,
-    /// The operation is not allowed in the cluster's current state or by this version.
+    /// The operation is not allowed in the cluster's current state, or this version does not
+    /// support it.
     Refused = 7,
     /// `tinykv status` or `tinykv doctor` found a problem.
     Unhealthy = 8,
@@ -81,7 +83,7 @@ impl Exit {
             | Code::ValueTooLarge
             | Code::EntryTooLarge
             | Code::InvalidRequest => Exit::Usage,
-            // The catalogue marks this as retryable, but rerunning the command fails until an
+            // The catalogue marks `DiskFull` as retryable, but rerunning the command fails until an
             // operator frees disk space.
             Code::DiskFull => Exit::Failed,
             Code::Bug => Exit::Bug,
@@ -103,8 +105,8 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// The error of a subcommand. It usually holds one report, but can hold several related ones, such
-/// as all problems in a configuration.
+/// The error of a subcommand. It usually holds a single report, but can hold several related
+/// reports, such as all problems in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CliError {
     reports: Vec<Report>,
@@ -151,7 +153,7 @@ impl CliError {
         CliError { reports: Vec::new(), exit }
     }
 
-    /// Overrides the cause of the last report with a more specific one.
+    /// Replaces the cause of the last report, typically with a more specific explanation.
     pub fn with_cause(mut self, cause: impl Into<String>) -> CliError {
         if let Some(report) = self.reports.last_mut() {
             report.cause = cause.into();
@@ -159,7 +161,7 @@ impl CliError {
         self
     }
 
-    /// Overrides the remedy of the last report with a more specific one.
+    /// Replaces the remedy of the last report, typically with more specific advice.
     pub fn with_remedy(mut self, remedy: impl Into<String>) -> CliError {
         if let Some(report) = self.reports.last_mut() {
             report.remedy = remedy.into();
@@ -167,8 +169,8 @@ impl CliError {
         self
     }
 
-    /// Overrides the remedy only if the error code is `InvalidRequest`. Callers use this to point
-    /// to the command that lists valid IDs.
+    /// Replaces the remedy only if the error code is `InvalidRequest`. After an unknown ID, callers
+    /// use this to suggest the command that lists the valid IDs.
     pub(super) fn with_remedy_if_invalid(self, remedy: &str) -> CliError {
         if self.code() == Some(Code::InvalidRequest) { self.with_remedy(remedy) } else { self }
     }
@@ -224,7 +226,7 @@ impl CliError {
                 Format::Json => self.to_json(),
                 Format::Table | Format::Plain => self.to_text(global.color.stderr()),
             };
-            // If stderr is closed, there is nowhere to report the failure.
+            // Ignore write errors, because they cannot be reported if stderr is closed.
             let _ = io::Write::write_all(&mut io::stderr().lock(), text.as_bytes());
         }
         self.exit.into()
@@ -298,7 +300,7 @@ impl From<bench::Error> for CliError {
 impl From<io::Error> for CliError {
     fn from(error: io::Error) -> CliError {
         if error.kind() == io::ErrorKind::BrokenPipe {
-            // The reader closed the pipe early, as in `tinykv scan | head`. That is not a failure.
+            // The reader closed the pipe early, as in `tinykv scan | head`. Exit successfully.
             return CliError::silent(Exit::Ok);
         }
         CliError::new(Code::DiskIo, format!("I/O error: {error}"))
@@ -318,10 +320,10 @@ mod tests {
     fn text_error_has_message_cause_and_remedy() {
         let error = CliError::new(
             Code::SchedulerUnreachable,
-            "no scheduler answered: 10.0.0.1:2379 refused, 10.0.0.2:2379 timed out after 3 s",
+            "scheduler unavailable: 10.0.0.1:2379 refused, 10.0.0.2:2379 timed out after 3 s",
         );
         insta::assert_snapshot!(error.to_text(Style::Plain), @r"
-        error[TK2001]: no scheduler answered: 10.0.0.1:2379 refused, 10.0.0.2:2379 timed out after 3 s
+        error[TK2001]: scheduler unavailable: 10.0.0.1:2379 refused, 10.0.0.2:2379 timed out after 3 s
           cause  The addresses refused the connection, timed out, or speak something else.
           try    check the address (-e HOST:PORT) and that the cluster runs: `tinykv status`
         ");
@@ -329,8 +331,8 @@ mod tests {
 
     #[test]
     fn json_error_is_a_single_object() {
-        let error = CliError::new(Code::KeyNotFound, "no such key: hello");
-        insta::assert_snapshot!(error.to_json(), @r#"{"error":{"cause":"Nothing was written under it, or it was deleted or has expired.","code":"TK4001","message":"no such key: hello","retryable":false,"try":"`tinykv scan` lists keys"}}"#);
+        let error = CliError::new(Code::KeyNotFound, "key not found: hello");
+        insta::assert_snapshot!(error.to_json(), @r#"{"error":{"cause":"Nothing was written under it, or it was deleted or has expired.","code":"TK4001","message":"key not found: hello","retryable":false,"try":"`tinykv scan` lists keys"}}"#);
     }
 
     #[test]
@@ -343,11 +345,11 @@ mod tests {
         assert_eq!(error.exit(), Exit::Config);
         insta::assert_snapshot!(error.to_text(Style::Plain), @r#"
         error[TK1021]: tinykv.toml:7:1 unknown setting server.adr
-          cause  The name is not one of this version's settings.
+          cause  The setting is unknown.
           try    server.addr
         error[TK1022]: tinykv.toml:9:8 log.level is "loud"
-          cause  The value does not parse, or contradicts another setting.
-          try    `tinykv config sample` shows what each setting takes
+          cause  The value of a setting cannot be parsed, is out of range, or conflicts with another setting.
+          try    run `tinykv config sample` to see the description and default of each setting
         "#);
         let json: serde_json::Value = serde_json::from_str(&error.to_json()).unwrap();
         assert_eq!(json["error"]["code"], "TK1021");

@@ -36,7 +36,7 @@ pub(super) struct CompletionsArgs {
 /// Arguments for `tinykv man`.
 #[derive(Debug, Args)]
 pub(super) struct ManArgs {
-    /// Directory to write the man pages to. It is created if it does not exist.
+    /// Directory to write the man pages to. The directory is created if it does not exist.
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }
@@ -86,9 +86,9 @@ fn format_entry(entry: &Entry, format: Format, style: Style) -> String {
             row(
                 "retry",
                 if entry.retryable {
-                    "a later retry may succeed"
+                    "may succeed later"
                 } else {
-                    "a retry will fail in the same way"
+                    "will fail in the same way"
                 },
             );
             if !entry.alias.is_empty() {
@@ -174,11 +174,11 @@ mod tests {
     #[test]
     fn explains_code_in_every_format() {
         let entry = Code::NotLeader.entry();
-        insta::assert_snapshot!(format_entry(entry, Format::Table, Style::Plain), @"
-        TK5001: another peer leads the region
-          cause  Leadership moved since the client learnt its route.
-          try    clients follow the hint by themselves
-          again  may succeed later by itself
+        insta::assert_snapshot!(format_entry(entry, Format::Table, Style::Plain), @r"
+        TK5001: peer is not the region leader
+          cause  The region's leader changed after the client cached its route, or an election is in progress.
+          try    retry; clients switch to the new leader automatically
+          retry  a later retry may succeed
           alias  KV:Raftstore:NotLeader
         ");
         let json: serde_json::Value =

@@ -101,8 +101,8 @@ mod tests {
     #[test]
     fn shows_next_upgrade_step() {
         insta::assert_snapshot!(show(&levels(1, [2, 1]), Format::Table), @r"
-        feature level 1 · some stores are older than the scheduler
-        STORE  ADDRESS         KNOWS
+        feature level 1 · some stores run an older version than the scheduler
+        STORE  ADDRESS         SUPPORTED LEVEL
         1      10.0.0.1:20160  2
         2      10.0.0.2:20160  1
         ");

@@ -1,8 +1,8 @@
 //! The `tinykv` command-line interface: argument parsing, output and exit codes.
 //!
 //! Data goes to stdout, and everything else goes to stderr. Each subcommand has its own module,
-//! with the arguments first and then `run`. Subcommands return their errors, and [`main`] prints
-//! them.
+//! which defines the arguments and a `run` function. Subcommands return their errors, and [`main`]
+//! prints them.
 
 mod backup;
 mod barriers;
@@ -39,7 +39,7 @@ use types::typed::address;
 pub use error::{CliError, Exit};
 pub use output::Format;
 pub use process::set_memory_pressure_hook;
-/// The former name of [`set_memory_pressure_hook`].
+/// Deprecated alias for [`set_memory_pressure_hook`].
 #[deprecated(note = "renamed to `set_memory_pressure_hook`")]
 pub use process::set_memory_pressure_hook as when_memory_is_short;
 
@@ -100,7 +100,7 @@ pub struct Global {
 }
 
 impl Global {
-    /// Returns the scheduler endpoints: those from `--endpoints` if given, and otherwise the
+    /// Returns the scheduler endpoints. `--endpoints` takes precedence over the
     /// `scheduler.endpoints` setting, which defaults to localhost.
     pub fn endpoints(&self) -> Vec<String> {
         // Strip the `http://` scheme. Pass `https://` URLs and invalid addresses through unchanged,
@@ -113,8 +113,8 @@ impl Global {
         if !named.is_empty() {
             return named;
         }
-        // If the settings are invalid, return no endpoints. The error is reported when the TLS
-        // settings are loaded.
+        // If the settings are invalid, return no endpoints. The caller gets the error later, when
+        // it loads the TLS settings.
         config::client_settings(self)
             .map(|settings| normalise(&settings.endpoints))
             .unwrap_or_default()
@@ -183,8 +183,8 @@ enum Command {
     Version,
 }
 
-/// Runs the `tinykv` command line. If the process was invoked under the name of a course binary,
-/// runs that binary instead.
+/// Runs the `tinykv` command line. If the process was invoked as `tinykv-server` or
+/// `tinyscheduler-server`, runs that TinyKV course binary instead.
 pub fn main() -> ExitCode {
     if let Some(program) = course::entry_point_for_argv0() {
         return program();

@@ -37,19 +37,19 @@ enum Action {
     },
     /// Cancel the running operator of a region.
     Cancel {
-        /// ID of the region whose operator to cancel.
+        /// ID of the region whose operator should be cancelled.
         region: u64,
     },
     /// Transfer the leadership of a region to another store.
     TransferLeader {
-        /// ID of the region whose leadership to transfer.
+        /// ID of the region whose leadership should be transferred.
         region: u64,
         /// ID of the store that should become the leader.
         to: u64,
     },
     /// Move a replica of a region from one store to another.
     TransferPeer {
-        /// ID of the region whose replica to move.
+        /// ID of the region whose replica should be moved.
         region: u64,
         /// ID of the store to move the replica from.
         from: u64,
@@ -74,11 +74,11 @@ enum Action {
     Split {
         /// ID of the region to split.
         region: u64,
-        /// Split keys. Each becomes the start key of a new region.
+        /// Keys to split at. Each key becomes the start key of a new region.
         #[arg(value_parser = parse_key)]
         keys: Vec<Key>,
         #[command(flatten)]
-        space: ScopeArgs,
+        scope: ScopeArgs,
     },
 }
 
@@ -129,10 +129,10 @@ async fn request_body(global: &Global, action: Action) -> Result<Value, CliError
         Action::Split { region, keys, .. } if keys.is_empty() => {
             json!({ "name": "split-region", "region_id": region, "policy": "approximate" })
         }
-        Action::Split { region, keys, space } => {
-            let client = space.connect(global).await?;
+        Action::Split { region, keys, scope } => {
+            let client = scope.connect(global).await?;
             let state = client.cluster_state().await?;
-            let is_known = space.raw || space.txn || state.key_mode.is_some();
+            let is_known = scope.raw || scope.txn || state.key_mode.is_some();
             if state.api_mode == ApiMode::V1 && !is_known {
                 let message = "cannot encode the split keys: the cluster has no key mode yet, because \
                      nothing has been written";
@@ -140,7 +140,7 @@ async fn request_body(global: &Global, action: Action) -> Result<Value, CliError
                     "pass --raw or --txn; the split permanently fixes the cluster to that key mode",
                 ));
             }
-            let layout = match space.mode(&client).await? {
+            let layout = match scope.mode(&client).await? {
                 KeyMode::Raw => client.layout(),
                 KeyMode::Txn => client.txn_layout(),
             };

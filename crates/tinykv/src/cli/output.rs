@@ -8,7 +8,7 @@
 //! UTF-8 goes in the field `key`. Any other key goes in the field `key_hex`, in the `0x…` form.
 //! Values follow the same rules as keys.
 //!
-//! By default, colours are used only on terminals, and `NO_COLOR` disables them.
+//! By default, colours are used only on terminals, and setting `NO_COLOR` disables colours.
 
 use std::{
     fmt::Write as _,
@@ -27,7 +27,7 @@ pub enum Format {
     #[default]
     Table,
     /// One JSON object, or one object per line for lists. Later versions may add fields, but never
-    /// remove them.
+    /// remove fields.
     Json,
     /// Tab-separated columns without headings.
     Plain,
@@ -174,8 +174,9 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
                 '\n' => out.push_str("\\n"),
                 '\r' => out.push_str("\\r"),
                 '\t' => out.push_str("\\t"),
-                // `escape_debug` detects unprintable characters: control characters, bidirectional
-                // marks and private-use code points.
+                // Print quotes unescaped. For other characters, `escape_debug` detects the
+                // unprintable ones: control characters, bidirectional marks and private-use code
+                // points.
                 '"' | '\'' => out.push(c),
                 c if c.escape_debug().len() == 1 => out.push(c),
                 c => c.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| push_byte(&mut out, byte)),
@@ -190,8 +191,8 @@ fn push_byte(out: &mut String, byte: u8) {
     write!(out, "\\x{byte:02x}").expect("writing to a string cannot fail");
 }
 
-/// Inserts a key or value into a JSON object. UTF-8 bytes go in the field `name`, and anything else
-/// goes in `name_hex` as `0x…`.
+/// Inserts a key or value into a JSON object. Valid UTF-8 is stored as a string in the field
+/// `name`. Other bytes are stored as `0x…` in a field with the suffix `_hex`.
 pub(crate) fn json_bytes(
     object: &mut serde_json::Map<String, serde_json::Value>,
     name: &str,
@@ -222,7 +223,7 @@ pub(crate) enum Align {
 /// Renders a borderless table with two spaces between columns. The heading row is omitted if all
 /// headings are empty.
 ///
-/// The last column is always left-aligned. Its cells may be arbitrarily long, so it can hold
+/// The last column is always left-aligned and is not padded, so its cells can hold arbitrarily long
 /// values.
 pub(crate) fn table(
     columns: &[(&str, Align)],

@@ -1,5 +1,5 @@
-//! A client for the scheduler's PD-compatible HTTP API, used for operations that have no RPC. It
-//! tries the endpoints in order and uses the first response.
+//! A client for the scheduler's PD-compatible HTTP API, used for operations that have no RPC. The
+//! client tries the endpoints in order and uses the first response.
 
 use std::io;
 
@@ -21,7 +21,7 @@ pub(super) enum Method {
 ///
 /// # Errors
 /// Returns `SchedulerUnreachable` if no endpoint responds. If the scheduler rejects the request,
-/// returns its message and error code.
+/// returns the scheduler's message and error code.
 pub(super) async fn request(
     global: &Global,
     method: Method,
@@ -50,7 +50,7 @@ pub(super) async fn request(
 
 fn reason(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::ConnectionRefused => "refused".to_owned(),
+        io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         io::ErrorKind::TimedOut => "timed out".to_owned(),
         _ => error.to_string(),
     }

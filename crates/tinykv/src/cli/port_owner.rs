@@ -1,8 +1,8 @@
-//! Finds the ID and name of the process that listens on a port, for "address in use" errors.
+//! Finds the PID and name of the process that listens on a port, for "address in use" errors.
 //!
-//! The lookup reads `/proc`. It finds the socket's inode by address, and then the process that has
-//! the inode open. It finds nothing on systems without `/proc`, or if the process belongs to
-//! another user.
+//! The lookup reads `/proc`. It first finds the inode of the listening socket, and then the process
+//! that has this inode open. The lookup fails on systems without `/proc`, or if the process belongs
+//! to another user.
 
 use std::{
     fmt, fs,
@@ -22,7 +22,7 @@ impl fmt::Display for Owner {
     }
 }
 
-/// Returns the process that listens on `addr`, or on the same port of the wildcard address.
+/// Returns the process that listens on `addr`, or on the wildcard address with the same port.
 pub(super) fn owner(addr: SocketAddr) -> Option<Owner> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
     let inodes: Vec<String> = tables
@@ -47,8 +47,8 @@ pub(super) fn owner(addr: SocketAddr) -> Option<Owner> {
     })
 }
 
-/// Returns the inodes of the listening sockets in a `/proc/net/tcp` table that conflict with
-/// `addr`.
+/// Parses a `/proc/net/tcp` table, and returns the inodes of the listening sockets whose address
+/// conflicts with `addr`.
 fn listening_inodes(table: &str, addr: SocketAddr) -> Vec<String> {
     const LISTEN: &str = "0A";
     table

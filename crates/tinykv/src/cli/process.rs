@@ -5,10 +5,12 @@
 //! differ only in their flags and output.
 //!
 //! The first signal (INT, TERM, HUP or QUIT) starts a graceful shutdown. The node transfers its
-//! leaders to other stores and stops accepting requests. It then gives in-flight requests up to
-//! [`DRAIN_TIMEOUT`] to finish, and flushes all data. A second signal exits immediately, which also
-//! loses no acknowledged writes. A service that logs to a file treats HUP differently: it reopens
-//! the file, to support log rotation.
+//! region leaders to other stores and stops accepting requests. It then gives in-flight requests up
+//! to [`DRAIN_TIMEOUT`] to finish, and flushes all data. A second signal makes the process exit
+//! immediately. Acknowledged writes are durable in either case.
+//!
+//! To support log rotation, a service that logs to a file reopens the log file on HUP instead of
+//! shutting down.
 //!
 //! `tinykv dev` is interactive. It prints human-readable messages to stderr, unless stderr carries
 //! structured logs. The other commands run as services and write only log records.
@@ -35,7 +37,7 @@ use super::{CliError, Exit, config::warning_text, output, port_owner};
 
 pub use memory::set_memory_pressure_hook;
 
-/// An open-file limit below this causes a warning, because a large data set may exhaust it.
+/// The warning threshold for the open-file limit. A large data set may exhaust a lower limit.
 pub(super) const OPEN_FILES_WARN: u64 = 4096;
 
 /// The minimum open-file limit that a store needs to start.
@@ -60,8 +62,8 @@ pub(super) struct Launch {
     pub(super) flags: FlagNames,
 }
 
-/// The names of the listen address flags, which differ between binaries. They appear in the remedy
-/// when a port is in use.
+/// The names of the flags that set listen addresses. The names differ between binaries, and the
+/// remedy for a port conflict mentions them.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FlagNames {
     /// The flag that sets the scheduler's listen address.
@@ -85,7 +87,7 @@ pub(super) enum Stopped {
 ///
 /// # Errors
 /// Returns an error if startup fails or the server hits a fatal error. Returns
-/// [`Exit::Interrupted`] if a second signal cuts the graceful shutdown short.
+/// [`Exit::Interrupted`] if a second signal interrupts the graceful shutdown.
 pub(super) fn run(launch: &Launch) -> Result<Stopped, CliError> {
     let clock = RealClock::new();
     let start_time = clock.monotonic();
@@ -103,8 +105,8 @@ pub(super) fn run(launch: &Launch) -> Result<Stopped, CliError> {
     let config = &launch.loaded.config;
     log_settings(&launch.loaded);
     if let Some(path) = &launch.ready_file {
-        // Remove the previous run's ready file, so that a script waiting for it does not proceed
-        // too early.
+        // Remove the previous run's ready file, so that a script that waits for the file does not
+        // proceed too early.
         remove_stale(path)?;
     }
 
@@ -114,7 +116,8 @@ pub(super) fn run(launch: &Launch) -> Result<Stopped, CliError> {
     let reopen = log.reopen().filter(|_| !launch.interactive);
     let elapsed = || clock.monotonic().saturating_sub(start_time);
     let result = runtime.block_on(serve(launch, reopen, &elapsed));
-    // Do not wait for the remaining tasks. They are either idle or being abandoned on purpose.
+    // Do not wait for the remaining tasks. After a graceful shutdown they are idle, and after a
+    // forced exit they may be blocked.
     runtime.shutdown_background();
     if let Err(error) = &result
         && let Some(code) = error.code()
@@ -149,8 +152,8 @@ async fn serve(
             tokio::select! {
                 () = &mut shutdown => Ok(stopped),
                 _ = signals.next() => {
-                    // Dropping the future would join threads that may be blocked in fsync. Leak it,
-                    // since the process is about to exit.
+                    // Dropping the future would join threads that may be blocked in fsync. Leak the
+                    // future instead, since the process is about to exit.
                     std::mem::forget(shutdown);
                     tracing::warn!("received a second signal, exiting immediately");
                     Err(CliError::silent(Exit::Interrupted))
@@ -159,22 +162,23 @@ async fn serve(
         }
         never = memory, if launch.roles.store => match never {},
         cause = failed => {
-            // Dropping the server would join its threads, and one of them may be stuck on the
-            // failed disk.
+            // Dropping the server would join its threads, and a thread may be stuck on the failed
+            // disk. Leak the server instead.
             std::mem::forget(server);
             Err(CliError::new(cause.code, cause.message))
         }
     }
 }
 
-/// Starts the servers. They adopt the cluster's API mode unless one is configured explicitly.
+/// Starts the servers. Unless the API mode is configured explicitly, the servers adopt the
+/// cluster's API mode.
 async fn start(launch: &Launch) -> Result<Server, StartError> {
     let Launch { loaded, roles, .. } = launch;
     Server::start_with(loaded.config.clone(), *roles, loaded.api_source()).await
 }
 
 /// Converts a startup error for display. If a port is in use, the error names the process that
-/// holds it and the flag that selects another address.
+/// holds the port, and the flag that selects another address.
 fn explain_start(launch: &Launch, error: &StartError) -> CliError {
     let plain = CliError::new(error.code(), error.to_string()).with_remedy(error.remedy());
     if error.code() != Code::AddressInUse {
@@ -207,8 +211,8 @@ fn explain_start(launch: &Launch, error: &StartError) -> CliError {
     )
 }
 
-/// Returns whether `message` contains exactly this address. For example, `127.0.0.1:2379` does not
-/// match `127.0.0.1:23790`.
+/// Returns whether `message` contains `addr` with exactly the same port. For example,
+/// `127.0.0.1:2379` does not match `127.0.0.1:23790`.
 fn mentions_address(message: &str, addr: &str) -> bool {
     !addr.is_empty()
         && message.match_indices(addr).any(|(at, _)| {
@@ -256,8 +260,8 @@ impl Launch {
         self.interactive && (log.format == LogFormat::Text || !log.file.as_os_str().is_empty())
     }
 
-    /// Returns whether log records share stderr with the human-readable messages. If so, events are
-    /// not also logged, to avoid duplicates.
+    /// Returns whether log records and human-readable messages both go to stderr. In that case,
+    /// callers skip the log record for an event that they print, to avoid duplicates.
     fn logs_to_console(&self) -> bool {
         self.prints_messages() && self.loaded.config.log.file.as_os_str().is_empty()
     }
@@ -265,7 +269,7 @@ impl Launch {
     /// Prints a human-readable message to stderr, if such messages are enabled.
     fn print_message(&self, text: &str) {
         if self.prints_messages() {
-            // If stderr is closed, there is nowhere to report the failure.
+            // Ignore write errors, because they cannot be reported if stderr is closed.
             let _ = std::io::Write::write_all(&mut std::io::stderr().lock(), text.as_bytes());
         }
     }
@@ -318,7 +322,7 @@ impl Addresses {
         }
     }
 
-    /// Formats the addresses as a single line of JSON, which is the content of the ready file.
+    /// Formats the addresses as a single line of JSON, for the ready file.
     fn to_json(&self) -> String {
         let object = serde_json::json!({
             "format": 1,
@@ -360,7 +364,8 @@ fn ready_file_error(path: &Path, error: &std::io::Error) -> CliError {
     .with_remedy("choose a path in an existing directory that this user can write to")
 }
 
-/// Raises the soft open-file limit to the hard limit. Returns a warning if the limit is still low.
+/// Raises the soft open-file limit to the hard limit. Returns a warning if the limit is still below
+/// `OPEN_FILES_WARN`.
 ///
 /// # Errors
 /// Returns an error if the limit is too low to run a store.
@@ -373,7 +378,8 @@ fn raise_file_limit() -> Result<Option<Problem>, CliError> {
     check_file_limit(before.current, after)
 }
 
-/// Checks the open-file limit `after` the attempt to raise it. `None` means unlimited.
+/// Checks the open-file limit. `before` and `after` are the soft limits before and after the
+/// attempt to raise the limit. `None` means unlimited.
 fn check_file_limit(before: Option<u64>, after: Option<u64>) -> Result<Option<Problem>, CliError> {
     let Some(limit) = after.filter(|limit| *limit < OPEN_FILES_WARN) else { return Ok(None) };
     let raised = match before {

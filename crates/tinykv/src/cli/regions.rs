@@ -36,18 +36,19 @@ pub(super) struct RegionsArgs {
     #[arg(long, value_name = "ID")]
     store: Option<u64>,
     /// Show only regions in this condition: miss-peer, extra-peer, down-peer, pending-peer,
-    /// learner-peer, empty-region or one-machine (would lose quorum if a single machine failed).
+    /// learner-peer, empty-region or one-machine. A one-machine region would lose quorum if a
+    /// single machine failed.
     #[arg(long, value_name = "CONDITION")]
     check: Option<String>,
     #[command(flatten)]
-    space: ScopeArgs,
+    scope: ScopeArgs,
 }
 
 /// Runs `tinykv regions`.
 pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
     let text = block_on(async {
-        let client = args.space.connect(global).await?;
-        let layout = match args.space.mode(&client).await? {
+        let client = args.scope.connect(global).await?;
+        let layout = match args.scope.mode(&client).await? {
             KeyMode::Raw => client.layout(),
             KeyMode::Txn => client.txn_layout(),
         };
@@ -108,8 +109,8 @@ fn show(facts: &Facts, layout: KeyLayout, format: Format) -> String {
     }
 }
 
-/// Formats a region boundary, decoding it to a user key where possible. An empty boundary prints as
-/// `unbounded`.
+/// Formats a region boundary, decoding it to a user key where possible. Returns the `unbounded`
+/// argument for an empty boundary.
 fn bound(bound: &Bytes, layout: KeyLayout, unbounded: &str) -> String {
     if bound.is_empty() {
         return unbounded.to_owned();

@@ -31,8 +31,8 @@ pub(super) struct DevArgs {
     /// Number of stores [default: as many as the data directory holds, or 1 for a new cluster].
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     stores: Option<u16>,
-    /// Number of scheduler members, which listen on consecutive ports [default: as many as the data
-    /// directory holds, or 1 for a new cluster].
+    /// Number of scheduler members. The members listen on consecutive ports [default: as many as
+    /// the data directory holds, or 1 for a new cluster].
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     schedulers: Option<u16>,
     /// Data directory [default: ./tinykv-data].
@@ -45,7 +45,7 @@ pub(super) struct DevArgs {
     /// port.
     #[arg(long, value_name = "HOST:PORT")]
     scheduler_addr: Option<String>,
-    /// Listen address of the first store. Additional stores use the following ports.
+    /// Listen address of the first store. Additional stores use consecutive ports.
     #[arg(long, value_name = "HOST:PORT")]
     store_addr: Option<String>,
     /// Listen address of the store's HTTP status server.
@@ -90,11 +90,11 @@ pub(super) struct StartArgs {
     /// Scheduler address to advertise to clients, stores and other scheduler members.
     #[arg(long, value_name = "HOST:PORT")]
     advertise_scheduler_addr: Option<String>,
-    /// Addresses of all initial scheduler members of a new cluster, including this one. Every
+    /// Addresses of all initial scheduler members of a new cluster, including this member. Every
     /// member must be given the same list.
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', conflicts_with = "join")]
     initial_cluster: Vec<String>,
-    /// Addresses of existing scheduler members whose cluster this scheduler should join.
+    /// Join an existing cluster as a new scheduler member. Takes the addresses of existing members.
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     join: Vec<String>,
     /// Write the listen addresses to this file as JSON once the node is ready.

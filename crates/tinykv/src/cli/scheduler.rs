@@ -1,4 +1,4 @@
-//! `tinykv scheduler`: lists and removes scheduler members, and shows or transfers their
+//! `tinykv scheduler`: lists and removes scheduler members, and shows or transfers the scheduler
 //! leadership.
 
 use std::{
@@ -107,7 +107,7 @@ struct Members {
     members: Vec<MemberInfo>,
     /// The IDs of the members that do not vote.
     learners: Vec<u64>,
-    /// The members that this machine cannot reach, by ID, with the reason.
+    /// The connection error for each member that this machine cannot reach, by member ID.
     unreachable: BTreeMap<u64, String>,
 }
 
@@ -179,7 +179,7 @@ mod tests {
             unreachable: BTreeMap::from([(1, refused)]),
         };
         insta::assert_snapshot!(listed.show(Format::Table), @r"
-        MEMBER  NAME      ADDRESS
+        MEMBER  NAME      ADDRESS        ROLE
         1       tinykv-1  10.0.0.1:2379  votes, but does not answer: Connection refused
         2       tinykv-2  10.0.0.2:2379  leads
         3       tinykv-3  10.0.0.3:2379  learns

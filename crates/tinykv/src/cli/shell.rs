@@ -2,7 +2,7 @@
 //! input.
 //!
 //! On a terminal, the shell provides line editing, history (`$XDG_STATE_HOME/tinykv/history`) and
-//! completion. An error returns to the prompt, and Ctrl-C cancels the running command.
+//! completion. After an error, the shell returns to the prompt. Ctrl-C cancels the running command.
 //!
 //! If standard input is a pipe or a file, the lines run as a script, without prompts or timings.
 //! Results go to stdout. The first error stops the script and determines the exit code. With
@@ -49,7 +49,7 @@ pub(super) struct ShellArgs {
     #[arg(long)]
     keep_going: bool,
     #[command(flatten)]
-    space: ScopeArgs,
+    scope: ScopeArgs,
 }
 
 /// Runs `tinykv shell`.
@@ -58,13 +58,13 @@ pub(super) fn run(global: &Global, args: ShellArgs) -> Result<(), CliError> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let (client, mode) = runtime.block_on(data::until_interrupted(async {
-        let client = args.space.connect(global).await?;
-        let mode = args.space.mode(&client).await?;
+        let client = args.scope.connect(global).await?;
+        let mode = args.scope.mode(&client).await?;
         Ok((client, mode))
     }))?;
     let is_interactive = io::stdin().is_terminal();
     let mut repl = Repl {
-        raw: client.raw().with_cf(args.space.cf),
+        raw: client.raw().with_cf(args.scope.cf),
         txns: client.txn(),
         txn: None,
         client,
@@ -162,7 +162,8 @@ impl Repl {
                 Ok(Next::Quit) => break,
                 Err(error) => error.at(&format!("line {}", number + 1)),
             };
-            // An error without a code means Ctrl-C or a closed stdout. Both stop the script.
+            // An error without a code means that the user pressed Ctrl-C or that stdout was closed.
+            // Stop the script in these cases, even with `--keep-going`.
             if !keep_going || error.code().is_none() {
                 return Err(error);
             }

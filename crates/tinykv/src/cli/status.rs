@@ -1,14 +1,16 @@
-//! `tinykv status`: a one-screen summary of cluster health that shows first whether all keys are
-//! available.
+//! `tinykv status`: a one-screen summary of cluster health. The first line shows whether all keys
+//! are available.
 //!
-//! The data comes from the scheduler, which reports its members, the stores with their last
-//! heartbeats, and all regions. The command also probes each store directly (see [`Facts`]).
-//! Heartbeat ages are measured against a timestamp from the scheduler, not against the local clock.
-//! A cluster is healthy if every store is reachable, and every region has a leader and the
-//! configured number of live replicas (or one per store, if there are fewer stores).
+//! The scheduler reports its members, the stores with their last heartbeats, and all regions. The
+//! command also probes each store directly (see [`ClusterSnapshot`]). Heartbeat ages are measured
+//! against a timestamp from the scheduler, not against the local clock.
 //!
-//! Gathering (`facts.rs`), evaluation (`health.rs`) and formatting are separate, so that the output
-//! can be tested without a server.
+//! A cluster is healthy if every store is reachable, and every region has a leader and the expected
+//! number of live replicas. The expected number is the configured replica count, capped at the
+//! number of stores.
+//!
+//! Data collection (`snapshot.rs`), evaluation (`health.rs`) and formatting are separate, so that
+//! the output can be tested without a server.
 
 mod certificates;
 mod facts;
@@ -60,7 +62,7 @@ pub(super) struct Status {
     regions: Regions,
     /// Human-readable problems. Any problem makes the cluster unhealthy.
     problems: Vec<String>,
-    /// Human-readable notes about unavoidable or temporary conditions. They do not affect
+    /// Human-readable notes about unavoidable or temporary conditions. Notes do not affect
     /// `healthy`.
     notes: Vec<String>,
     gc_barriers: Vec<Barrier>,
@@ -113,12 +115,13 @@ struct Regions {
     leaderless: usize,
     /// The number of regions whose leader has a full disk.
     read_only: usize,
-    /// The number of regions with fewer live replicas than the replica count, capped at the number
-    /// of stores that are up.
+    /// The number of regions with fewer live replicas than expected. The expected number is the
+    /// configured replica count, capped at the number of stores in the `Up` state.
     under_replicated: usize,
     /// The number of regions that would lose quorum if a single machine failed.
     on_one_machine: usize,
-    /// The number of key ranges that no region known to the scheduler covers.
+    /// The number of gaps in the key space, i.e. key ranges for which the scheduler knows no
+    /// region.
     unknown_ranges: usize,
 }
 
@@ -138,7 +141,7 @@ pub(super) fn run(global: &Global, _: StatusArgs) -> Result<(), CliError> {
     }
 }
 
-/// Gathers facts about the cluster and evaluates its health.
+/// Fetches the cluster's state and evaluates its health.
 pub(super) async fn gather(global: &Global, client: &Client) -> Result<Status, CliError> {
     Ok(Status::new(&Facts::gather(global, client).await?))
 }
@@ -409,8 +412,8 @@ mod tests {
             status.notes.join("\n")
         };
         assert_eq!(notes(&[]), "");
-        insta::assert_snapshot!(notes(&["10.0.0.1:2379"]), @"10.0.0.1:2379 takes plain text from everybody who reaches it: `tinykv cert --help` shows what closes that");
-        insta::assert_snapshot!(notes(&["h:1", "h:2", "h:3", "h:4", "h:5"]), @"h:1, h:2, h:3 and 2 more take plain text from everybody who reaches them: `tinykv cert --help` shows what closes that");
+        insta::assert_snapshot!(notes(&["10.0.0.1:2379"]), @"10.0.0.1:2379 accepts unauthenticated plaintext connections: see `tinykv cert --help` to secure it with TLS");
+        insta::assert_snapshot!(notes(&["h:1", "h:2", "h:3", "h:4", "h:5"]), @"h:1, h:2, h:3 and 2 more accept unauthenticated plaintext connections: see `tinykv cert --help` to secure them with TLS");
     }
 
     #[test]
@@ -420,15 +423,15 @@ mod tests {
         let regions = [region(1, None, &[2]), region(2, Some(1), &[2]), region(3, Some(1), &[])];
         let status = status(vec![store(1, 3), store(2, 41), full], &regions);
         insta::assert_snapshot!(status.to_text(Style::Plain), @r"
-        cluster 7312099 · 3 stores · 3 regions · the keys of 1 region can't be read or written · 4 problems
+        cluster 7312099 · 3 stores · 3 regions · 1 region unavailable · 4 problems
         STORE  ADDRESS         STATE   REGIONS  LEADERS  USED / DISK         MEM   VERSION
         1      10.0.0.1:20160  up            3        2  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
         2      10.0.0.2:20160  silent        3        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
         3      10.0.0.3:20160  up            3        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
         ! store 2: no heartbeat for 41.0 s
-        ! store 3: 1.0 GiB of disk left
+        ! store 3: only 1.0 GiB of disk space left
         ! 1 region without a leader
-        ! 3 regions with fewer than 3 living replicas
+        ! 3 regions with fewer than 3 live replicas
         ");
         let found = status.regions;
         assert_eq!((found.count, found.leaderless, found.under_replicated), (3, 1, 3));
@@ -445,24 +448,25 @@ mod tests {
         assert!(!status.healthy);
         assert_eq!((status.regions.unavailable, status.regions.leaderless), (2, 1));
         insta::assert_snapshot!(status.to_text(Style::Plain), @r"
-        cluster 7312099 · 3 stores · 2 regions · the keys of 2 regions can't be read or written · 4 problems
+        cluster 7312099 · 3 stores · 2 regions · 2 regions unavailable · 4 problems
         STORE  ADDRESS         STATE      REGIONS  LEADERS  USED / DISK         MEM   VERSION
         1      10.0.0.1:20160  up               2        1  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
         2      10.0.0.2:20160  unreached        2        1  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
         3      10.0.0.3:20160  unreached        2        0  1.2 GiB / 80.0 GiB  31 %  tinykv-0.1.0
-        ! store 2: does not answer at 10.0.0.2:20160: Connection refused
-        ! store 3: does not answer at 10.0.0.3:20160: Connection refused
+        ! store 2: unreachable at 10.0.0.2:20160: Connection refused
+        ! store 3: unreachable at 10.0.0.3:20160: Connection refused
         ! 1 region without a leader
-        ! 2 regions with fewer than 3 living replicas
+        ! 2 regions with fewer than 3 live replicas
         ");
-        // Thirty seconds later, the heartbeats are overdue too, so the stores count as lost.
+        // Thirty seconds later, the heartbeats of stores 2 and 3 are also overdue, so the stores
+        // count as lost.
         let later = self::status(vec![store(1, 3), store(2, 35), store(3, 35)], &regions);
         insta::assert_snapshot!(later.problems.join("\n"), @r"
         store 2: no heartbeat for 35.0 s
         store 3: no heartbeat for 35.0 s
         1 region without a leader
-        2 regions without a majority: start store 2 or 3 again; only if that can never be: tinykv recover regions --without-store 2,3
-        2 regions with fewer than 3 living replicas
+        2 regions without a quorum: start store 2 or 3 again; only if that is impossible, run tinykv recover regions --without-store 2,3
+        2 regions with fewer than 3 live replicas
         ");
     }
 
@@ -569,9 +573,9 @@ mod tests {
         stores[0].0.state = StoreState::Offline;
         stores[1].0.address = stores[0].0.address.clone();
         let mut replaced = facts(stores, std::slice::from_ref(&only));
-        replaced.removal_blockers.push((StoreId(1), "start another one".to_owned()));
+        replaced.removal_blockers.push((StoreId(1), "add a store".to_owned()));
         let problems = Status::new(&replaced).problems.join("\n");
-        assert!(problems.contains(advice) && !problems.contains("another one"), "{problems}");
+        assert!(problems.contains(advice) && !problems.contains("add a store"), "{problems}");
 
         // The scheduler has restarted since store 1 was lost.
         let mut forgotten = facts(vec![store(1, 0), store(2, 0)], &[only]);
@@ -599,7 +603,7 @@ mod tests {
         GC BARRIER       SAFE POINT          AGE      EXPIRES IN
         cdc              462133657600000000  10d 10h  never
         tinykv-backup-a  462368564838400000  1h 5m    1d 22h
-        · a GC barrier keeps old versions until it expires: remove one that is no longer needed with `tinykv barriers remove NAME`
+        · a GC barrier retains old MVCC versions until it expires; if it is no longer needed, remove it with `tinykv barriers remove NAME`
         ");
         let json: serde_json::Value = serde_json::from_str(&status.to_json()).unwrap();
         let expected = serde_json::json!({
@@ -632,14 +636,14 @@ mod tests {
         assert_eq!([Kind::Client, Kind::OtherCa].map(|kind| counts(kind, 1)), [(0, 1); 2]);
         let problem = &status(Kind::Node, 3).problems[0];
         let expected = "node certificate \"n\" expires in 3 days (2025-11-25T08:26:40Z), reported by store \
-             1, store 2: issue";
+             1, store 2: reissue";
         assert!(problem.starts_with(expected), "{problem}");
     }
 
     #[test]
     fn json_status_is_a_single_object() {
         let status = status(vec![store(1, 4000)], &[region(1, Some(1), &[])]);
-        insta::assert_snapshot!(status.to_json(), @r#"{"cluster_id":7312099,"healthy":false,"api_mode":"v1","key_mode":"raw","schedulers":[{"id":5,"name":"scheduler-1","client_urls":["http://10.0.0.1:2379"],"leader":true}],"stores":[{"id":1,"address":"10.0.0.1:20160","state":"down","version":"8.5.0","program":"tinykv-0.1.0","regions":1,"leaders":1,"capacity":85899345920,"available":75161927680,"used":1288490189,"memory_used":333000000,"memory_total":1073741824,"last_heartbeat_ms":1763796000000}],"regions":{"count":1,"unavailable":1,"leaderless":1,"read_only":0,"under_replicated":1,"on_one_machine":0,"unknown_ranges":0},"problems":["store 1: no heartbeat for 66.7 min","1 region without a leader","1 region without a majority, and with no replica left: start store 1 or 2 or 3 again on its old data directory; only if that can never be: start a new store, then run tinykv recover regions --without-store 1,2,3","1 region with fewer than 1 living replica"],"notes":[],"gc_barriers":[],"certificates":[],"roles_enforced":null}"#);
+        insta::assert_snapshot!(status.to_json(), @r#"{"cluster_id":7312099,"healthy":false,"api_mode":"v1","key_mode":"raw","schedulers":[{"id":5,"name":"scheduler-1","client_urls":["http://10.0.0.1:2379"],"leader":true}],"stores":[{"id":1,"address":"10.0.0.1:20160","state":"down","version":"8.5.0","program":"tinykv-0.1.0","regions":1,"leaders":1,"capacity":85899345920,"available":75161927680,"used":1288490189,"memory_used":333000000,"memory_total":1073741824,"last_heartbeat_ms":1763796000000}],"regions":{"count":1,"unavailable":1,"leaderless":1,"read_only":0,"under_replicated":1,"on_one_machine":0,"unknown_ranges":0},"problems":["store 1: no heartbeat for 66.7 min","1 region without a leader","1 region without a quorum, and with no replica left: start store 1 or 2 or 3 again with its original data directory; only if that is impossible, start a new store, then run tinykv recover regions --without-store 1,2,3","1 region with fewer than 1 live replica"],"notes":[],"gc_barriers":[],"certificates":[],"roles_enforced":null}"#);
         let json: serde_json::Value = serde_json::from_str(&status.to_json()).unwrap();
         assert_eq!(json["stores"][0]["state"], "down");
         assert_eq!(json["regions"]["count"], 1);

@@ -28,7 +28,7 @@ pub(super) struct StoresArgs {
 
 #[derive(Clone, Copy, Debug, Subcommand)]
 enum Action {
-    /// Decommission a store: move its replicas to other stores, then remove it permanently.
+    /// Decommission a store: move its replicas to other stores, then remove the store permanently.
     Remove {
         /// ID of the store to decommission.
         store: u64,
@@ -36,7 +36,7 @@ enum Action {
         #[arg(long)]
         force: bool,
     },
-    /// Cancel the decommission of a store. This is possible only until the decommission completes.
+    /// Cancel the decommission of a store. A completed decommission cannot be cancelled.
     Restore {
         /// ID of the store to return to service.
         store: u64,

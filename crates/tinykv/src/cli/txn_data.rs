@@ -15,8 +15,8 @@ use super::{
 /// written. A range deletion deletes at most one scan page of keys.
 ///
 /// # Errors
-/// Returns the transaction's errors, and `Unsupported` for compare-and-swap and TTL commands, which
-/// work only on raw keys.
+/// Returns an error if the transaction fails. Returns `Unsupported` for compare-and-swap and TTL
+/// commands, because they work only on raw keys.
 pub(super) async fn perform(
     op: &Op,
     txn: &mut Transaction,
@@ -58,10 +58,10 @@ pub(super) async fn perform(
     }
 }
 
-/// Executes a data command in a new transaction and commits it.
+/// Executes a data command in a new transaction, and commits the transaction.
 ///
 /// # Errors
-/// Returns the errors of [`perform`] and of the commit.
+/// Returns an error if [`perform`] or the commit fails.
 pub(super) async fn perform_autocommit(
     op: &Op,
     txns: &TxnClient,
@@ -74,7 +74,8 @@ pub(super) async fn perform_autocommit(
         let pairs = perform(op, &mut txn, format, out).await?;
         commit(txn, txns).await?;
         total += pairs;
-        // Transaction size is limited, so delete a large range with one transaction per page.
+        // Transactions have a size limit, so a large range deletion uses one transaction per scan
+        // page.
         if !matches!(op, Op::DeleteRange { .. }) || pairs < limits::CLIENT_SCAN_PAGE {
             return Ok(total);
         }

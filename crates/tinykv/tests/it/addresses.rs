@@ -40,7 +40,7 @@ pub(crate) fn certificates(root: &Path, hosts: &[String]) -> String {
 }
 
 /// Runs two scheduler members and a store on `host` with TLS, and checks that the cluster reports
-/// them under that host.
+/// their addresses with the same `host` string.
 fn cluster_on(host: &str) {
     let root = tempfile::tempdir().unwrap();
     let root = root.path();

@@ -92,14 +92,15 @@ async fn backup_preserves_transaction_atomicity() {
     put_all(&client, &opening).await;
     wait_for_splits(&client).await;
 
-    // This transaction starts before the first backup and commits just before the last one.
+    // This transaction starts before the first backup and commits just before the last backup.
     let mut across = client.txn().begin_pessimistic().await.unwrap();
     across.put("across/1", "1").await.unwrap();
     across.put("zz/across/2", "2").await.unwrap();
     let movers = (0..4).map(|mover| {
         let txns = client.txn();
         tokio::spawn(async move {
-            // Each task transfers between its own accounts, which are in different regions.
+            // Each task transfers money between its own accounts. The two accounts of a transfer
+            // are in different regions.
             for round in 0usize.. {
                 let (from, to) = (mover + 4 * (round % 5), mover + 20 + 4 * (round % 5));
                 let mut txn = txns.begin().await.unwrap();
@@ -197,7 +198,8 @@ async fn raw_backup_is_consistent_within_region() {
     let repository = folder_repository(dir.path());
     let mut seen = Vec::new();
     for _ in 0..5 {
-        // Throttle the backup, so that concurrent writes happen between the messages.
+        // Throttle the backup, so that concurrent writes happen between the messages of the scan
+        // response.
         let options = BackupOptions { bytes_per_second: Some(20 << 20) };
         let done = back_up(&client, &repository, &options, &Progress::default()).await.unwrap();
         assert_eq!(done.pairs, 42);
@@ -216,8 +218,8 @@ async fn raw_backup_is_consistent_within_region() {
     assert!(1 < seen.len(), "the backups should differ, because writes ran concurrently");
 }
 
-/// Directory storage that calls a hook before each read and write. An error from the hook fails the
-/// operation.
+/// Local backup storage that calls a hook before each read and write. If the hook returns an error,
+/// the operation fails.
 pub(crate) struct Hooked<F>(pub(crate) LocalStorage, pub(crate) F);
 
 /// The storage operation that a hook is called for.
@@ -267,8 +269,8 @@ impl<F: Fn(Access<'_>) -> Result<(), Error> + Send + Sync> Storage for Hooked<F>
     }
 }
 
-/// Returns a repository whose writes fail after the first `writes`, as if the process had been
-/// killed at that point.
+/// Returns a repository that accepts `writes` writes and fails all later writes, as if the process
+/// had been killed at that point.
 fn failing_after(dir: &Path, writes: usize) -> Repository {
     let done = AtomicUsize::new(0);
     Repository::new(Arc::new(Hooked(
@@ -304,7 +306,8 @@ async fn interrupted_backup_is_invisible_until_resumed() {
             assert_eq!(verified.corrupt, []);
             break take_backup(&client, &repository).await.unwrap();
         }
-        // This write comes after the backup's timestamp, so the resumed backup must not include it.
+        // This write commits after the backup's timestamp, so the resumed backup must not include
+        // the new value.
         put_all(&client, &numbered(1, &format!("later {interruptions}"))).await;
     };
     assert!(2 < interruptions);
@@ -396,8 +399,8 @@ async fn incremental_backup_reads_only_changes() {
         if third.new_chunks == 0 {
             break third;
         }
-        // Regions were still splitting, which changes the chunk boundaries. Retry until they are
-        // stable.
+        // Regions were still splitting, so the chunk boundaries changed. Repeat the backup until
+        // the boundaries are stable.
         before = third.name;
     };
     assert_restorable(&client, &repository).await;
@@ -422,8 +425,8 @@ async fn incremental_backup_reads_only_changes() {
     assert_eq!(pruned.remaining, 1);
     assert_restorable(&client, &repository).await;
 
-    // Remove the backup's service safe point, and advance GC past the backup. The next backup must
-    // then read all data.
+    // Remove the backup's service safe point, and advance the GC safe point past the backup's
+    // timestamp. The next backup must then be a full backup.
     put_all(&client, &numbered(1, "changed after it")).await;
     let service = format!("tinykv-backup-{}", fourth.name);
     client.txn().remove_service_safe_point(&service).await.unwrap();
@@ -592,7 +595,8 @@ async fn rerunning_command_resumes_killed_backup() {
         let files = std::fs::read_dir(location.join("unfinished")).into_iter().flatten();
         files.map(|file| file.unwrap().path()).collect()
     };
-    // Ignore temporary files. A checkpoint survives the kill only once it has been renamed.
+    // Ignore temporary files. A checkpoint survives the kill only after it has been renamed to its
+    // final name.
     while checkpoints()
         .iter()
         .filter(|note| note.extension().is_some_and(|end| end != "tmp"))

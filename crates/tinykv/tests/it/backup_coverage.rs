@@ -1,8 +1,9 @@
 //! Randomized test that a restored backup equals its source cluster.
 //!
 //! The test makes no assumptions about which key ranges a backup reads. It writes keys with
-//! arbitrary first bytes in every API version, and it scans each region in the same exhaustive way.
-//! Every key that a store accepts must survive a restore.
+//! arbitrary first bytes in every API version. It then compares the source and the restored cluster
+//! by scanning every region for every possible first byte. Every key that a store accepts must
+//! survive a restore.
 #![cfg(feature = "cli")]
 
 use std::{collections::BTreeMap, time::Duration};
@@ -121,7 +122,8 @@ impl TestCluster {
                 for version in VERSIONS.into_iter().filter(|_| !range.is_empty()) {
                     let context = context(&region, version);
                     // An API v1 cluster holds either raw or transactional data, but does not reject
-                    // reads of the other kind.
+                    // reads with the wrong API. Skip raw scans if the cluster holds transactional
+                    // data.
                     let may_be_raw = !self.is_encoded || version == ApiVersion::V2;
                     if may_be_raw && self.read_raw(&context, &range, &mut found).await? {
                         break;
@@ -135,8 +137,8 @@ impl TestCluster {
         Some(found)
     }
 
-    /// Adds the raw pairs in `range` to `found`. Returns whether the store accepts raw scans of
-    /// this range, or `None` after a region error.
+    /// Adds the raw pairs in `range` to `found`. Returns whether the store accepted the raw scan,
+    /// or `None` after a region error.
     async fn read_raw(
         &mut self,
         context: &Option<pb::Context>,
@@ -204,8 +206,8 @@ fn pick<T: Copy>(rng: &mut Rng, from: &[T]) -> T {
     from[rng.u64() as usize % from.len()]
 }
 
-/// The keyspace IDs to use. Some are registered with a name, and the others hold keys without being
-/// registered.
+/// The keyspace IDs to use. The test creates a named keyspace for only some of these IDs, but
+/// writes keys under all of them.
 const IDS: [u32; 6] = [0, 1, 2, 255, 0x01_0000, 0xff_ffff];
 
 fn random_key(rng: &mut Rng) -> Bytes {
@@ -253,7 +255,7 @@ async fn round_trip(seed: u64) {
         if source.put(family, &key, &value, hours).await {
             written.insert((family, key), (value, hours));
         }
-        // With an odd seed, take an early backup, so that the restored backup is incremental.
+        // With an odd seed, take an early backup, so that the final backup is incremental.
         if number == 150 && seed % 2 == 1 {
             tinykv(&source.cluster, &["backup", dir]);
         }

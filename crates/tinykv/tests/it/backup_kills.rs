@@ -60,7 +60,8 @@ impl TestCluster {
         cluster
     }
 
-    /// Starts the scheduler if `nth` is 0, and store number `nth` otherwise.
+    /// Starts one process of the cluster. `nth` is 0 for the scheduler, or the number of a store,
+    /// starting at 1.
     async fn run(dir: &Path, first_host: usize, nth: usize, stores: usize) -> Process {
         let [scheduler, own] = [first_host, first_host + nth].map(own_host);
         let dir = dir.join(nth.to_string());
@@ -110,8 +111,8 @@ impl TestCluster {
 /// Kills commands and stores at random times, and counts the kills.
 struct Killer {
     rng: Rng,
-    /// The maximum delay between the start of a command and the kill. It adapts to how long the
-    /// commands take.
+    /// The maximum delay between the start of a command and the kill. The limit adapts to how long
+    /// the commands take.
     max_delay: Duration,
     command_kills: usize,
     store_kills: usize,
@@ -122,8 +123,8 @@ impl Killer {
         self.command_kills + self.store_kills
     }
 
-    /// Runs a command against `cluster`. If it is still running after a random delay, kills either
-    /// the command or a store.
+    /// Runs a command against `cluster`. If the command is still running after a random delay,
+    /// kills either the command or a store.
     async fn run_with_kill(&mut self, cluster: &mut TestCluster, args: &[&str]) {
         let mut child = cluster.tinykv(args).spawn().unwrap();
         let max_delay = u64::try_from(self.max_delay.as_micros()).unwrap();
@@ -132,8 +133,8 @@ impl Killer {
             self.max_delay = self.max_delay * 3 / 4;
         } else {
             self.max_delay = self.max_delay * 4 / 3;
-            // Switch the target every two kills. Backups and restores alternate, so both see each
-            // kind of kill.
+            // Switch between killing the command and killing a store every two kills. Backups and
+            // restores alternate, so each of them is hit by both kinds of kill.
             if self.kills() % 4 < 2 {
                 child.kill().unwrap();
                 self.command_kills += usize::from(child.wait().unwrap().code().is_none());
@@ -213,8 +214,8 @@ async fn backup_and_restore_stay_consistent_across_kills() {
         assert_eq!(verified.corrupt, []);
         assert_success(&backup, &from.tinykv(&backup).output().unwrap());
 
-        // Delete all accounts and add an extra key, so that the restore has to write every key and
-        // delete one.
+        // Delete all accounts and add an extra key, so that the restore has to write every account
+        // and delete the extra key.
         let mut txn = restored.txn().begin().await.unwrap();
         for number in 0..ACCOUNTS {
             txn.delete(account(number)).await.unwrap();

@@ -42,7 +42,7 @@ async fn keyspaces_are_restored_by_name() {
     assert_eq!(scan(&source, &[]), "");
     tinykv(&source, &["backup", dir]);
 
-    // In the target cluster, both keyspace IDs belong to different names.
+    // In the target cluster, keyspace IDs 1 and 2 have different names than in the source cluster.
     let target = Cluster::builder().api(ApiMode::V2).schedulers(3).start().await.unwrap();
     let client = target.client().await.unwrap();
     for (id, name) in [(1, "shop"), (2, "other")] {
@@ -210,7 +210,7 @@ fn readable_by_others(path: &Path) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_backups_and_exports_are_private_to_owner() {
-    // Simulate an operator who created the directories in advance as world-readable.
+    // Simulate an operator who created world-readable directories in advance.
     let dir = tempfile::tempdir().unwrap();
     let [data, backups, export] =
         ["data", "backups", "export.csv"].map(|name| dir.path().join(name));

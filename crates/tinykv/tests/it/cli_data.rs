@@ -180,7 +180,7 @@ fn admin_commands_manage_stores_regions_and_operators() {
     let store = stores["id"].to_string();
     let rejected = fixture.run(&["stores", "remove", &store]);
     assert_eq!(rejected.code, Some(7));
-    assert!(rejected.stderr.starts_with(&format!("error[TK3009]: store {store} can't leave")));
+    assert!(rejected.stderr.starts_with(&format!("error[TK3009]: cannot decommission store {store}")));
 
     let regions = || fixture.ok(&["regions", "-o", "plain"]);
     let (region, rest) =
@@ -208,7 +208,7 @@ fn admin_commands_manage_stores_regions_and_operators() {
     fixture.ok(&["stores", "remove", &store, "--force", "--quiet"]);
     let status = fixture.run(&["status"]);
     let text = String::from_utf8(status.stdout).unwrap();
-    assert!(text.contains(&format!("! store {store} can't leave: its regions (2)")), "{text}");
+    assert!(text.contains(&format!("! cannot decommission store {store}: ")), "{text}");
     assert_eq!(status.code, Some(8));
 }
 
@@ -224,7 +224,8 @@ fn doctor_checks_machine_and_cluster() {
     for check in ["files", "settings", "memory", "disk", "network", "clock", "cluster"] {
         assert!(findings.iter().any(|finding| finding["check"] == check), "{check}");
     }
-    // The findings depend on the test machine, so only check that the exit code matches them.
+    // The findings depend on the test machine, so only check that the exit code is consistent with
+    // the findings.
     let all_passed = findings.iter().all(|finding| finding["good"] == true);
     assert_eq!(done.code, Some(if all_passed { 0 } else { 8 }));
 }
@@ -269,7 +270,8 @@ fn shell_supports_transactions() {
     b	2
     c	3
     ");
-    // The cluster's key mode is now transactional, and commands detect that without `--txn`.
+    // The script pinned the cluster's key mode to transactional, so commands no longer need
+    // `--txn`.
     assert_eq!(fixture.ok(&["get", "c"]), "3\n");
     fixture.ok(&["put", "d", "4"]);
     assert_eq!(fixture.ok(&["get", "d", "--txn"]), "4\n");

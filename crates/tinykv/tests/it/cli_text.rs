@@ -32,9 +32,9 @@ fn unreachable_cluster_exits_4_and_lists_each_address() {
     let (code, stderr) = failure(&["get", "hello", "-e", &format!("{CLOSED_ADDR},localhost:1")]);
     assert_eq!(code, Some(4));
     insta::assert_snapshot!(stderr, @r"
-    error[TK2001]: no scheduler answered: 127.0.0.1:1 refused, localhost:1 refused
-      cause  The addresses refused the connection, timed out, or speak something else.
-      try    tinykv dev starts a cluster here; -e HOST:PORT names another one
+    error[TK2001]: scheduler unavailable: 127.0.0.1:1 connection refused, localhost:1 connection refused
+      cause  Every scheduler address refused the connection, timed out, or is not served by a scheduler.
+      try    start a local cluster with tinykv dev, or connect to another one with -e HOST:PORT
     ");
     for command in [
         &["put", "a", "b"][..],
@@ -78,9 +78,9 @@ fn invalid_arguments_exit_with_code_2() {
         assert_eq!(failure(args).0, Some(2), "{args:?}");
     }
     insta::assert_snapshot!(failure(&["get", "a", "-e", "nowhere"]).1, @r#"
-    error[TK4108]: "nowhere" is no address: write HOST:PORT
-      cause  The address of a scheduler is a name or number and a port.
-      try    -e 127.0.0.1:2379, or TINYKV_ENDPOINTS=127.0.0.1:2379
+    error[TK4108]: invalid address "nowhere": expected HOST:PORT
+      cause  A scheduler address must be a host name or IP address followed by a port.
+      try    use -e 127.0.0.1:2379, or set TINYKV_ENDPOINTS=127.0.0.1:2379
     "#);
 }
 
@@ -106,8 +106,8 @@ fn remedies_match_the_failure() {
         ["file", "missing"].map(|name| dir.path().join(name).display().to_string());
     std::fs::write(&file, "x = [").unwrap();
     for (command, advice) in [
-        (&["start", "--data", &file][..], "name a folder"),
-        (&["start", "--data", &format!("{file}/below")], "name a folder"),
+        (&["start", "--data", &file][..], "pass a directory"),
+        (&["start", "--data", &format!("{file}/below")], "pass a directory"),
         (&["backup", "list", &missing], "check the path"),
         (&["backup", "list", "s3://"], "check the bucket"),
     ] {

@@ -1,7 +1,8 @@
 //! Kills and pauses a tinykv process while 8 clients write to it. Every acknowledged write must
 //! survive.
 //!
-//! `cargo xtask ci` runs the same scenarios against the release build (docs/internals/testing.md).
+//! `cargo xtask ci` runs the same scenarios against the release build (see
+//! docs/internals/testing.md).
 #![cfg(feature = "cli")]
 
 use chaos::{
@@ -45,8 +46,8 @@ async fn paused_process_resumes_with_correct_responses() {
     assert_passed(dir, &report);
 }
 
-/// Tests the harness itself. The in-memory engine loses all writes when it is killed, and the
-/// harness must detect that.
+/// Tests the harness itself. The in-memory engine loses all writes when the process is killed, and
+/// the harness must detect the loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn harness_detects_lost_writes() {
     let (_dir, report) = run(Scenario::Kill, 2, &["storage.engine=memory"]).await;

@@ -68,7 +68,7 @@ fn issued_certificates_enforce_tls_and_roles() {
     assert_eq!(run("app", &["restore", "backups", "--prefix", "hello", "--to", "old"]).0, 0);
     assert_eq!(run("look", &["get", "old"]).1, "world\n");
 
-    // A GC barrier appears in the status, and only the admin role can remove it.
+    // A GC barrier appears in the status output, and only the admin role can remove the barrier.
     let name = "change feed/1?";
     block_on(async {
         let [ca, cert, key] =
@@ -88,18 +88,18 @@ fn issued_certificates_enforce_tls_and_roles() {
 
     let (code, _, stderr) = run("look", &["put", "hello", "you"]);
     assert_eq!(code, 7);
-    let rejected = "error[TK2013]: this needs the role write, and look has read\n";
+    let rejected = "error[TK2013]: permission denied: role write is required, but the role of look is read\n";
     assert!(stderr.starts_with(rejected), "{stderr}");
     let (code, _, stderr) = run("app", &["stores", "forget"]);
     assert_eq!(code, 7);
-    assert!(stderr.starts_with("error[TK2013]: this needs the role admin"), "{stderr}");
+    assert!(stderr.starts_with("error[TK2013]: permission denied: role admin is required"), "{stderr}");
 
-    // Connect without TLS, with only the CA, and with only a certificate.
+    // Connect with incomplete TLS settings: no TLS at all, only the CA, and only a certificate.
     let (code, _, stderr) = output(TINYKV, dir, &["get", "hello", "-e", endpoint]);
     assert_eq!(code, 7);
     let plain = format!(
-        "error[TK2011]: no scheduler answered: {endpoint} takes TLS only, and this request is \
-         plain text\n"
+        "error[TK2011]: scheduler unavailable: {endpoint} requires TLS, but the request was sent in \
+         plaintext\n"
     );
     assert!(stderr.starts_with(&plain), "{stderr}");
     let (code, _, stderr) =
@@ -168,11 +168,12 @@ fn log_status_and_doctor_warn_about_expiry_and_roles() {
     };
     expected.into_iter().for_each(wait_for_log);
 
-    // The node must refuse to reload a client certificate in place of its node certificate.
+    // The node's certificate file now holds a client certificate. The node must reject the new file
+    // and keep its previous certificate.
     assert_eq!(run("cert issue --dir . --name node --role read").0, 0);
     wait_for_log(
-        "keeping the previous contents of the files: node.pem: the new certificate is for another \
-         purpose",
+        "keeping the previous contents of the files: node.pem: the new certificate is not valid \
+         for server authentication",
     );
     assert!(run(&format!("status {connect}")).1.contains(expected[0]));
 }
@@ -240,7 +241,7 @@ fn rolling_migration_to_tls_fails_no_request() {
 
     let schedulers = hosts.iter().map(|host| format!("{host}:2379")).collect();
     let cluster = Nodes { dir, schedulers };
-    // Start the nodes concurrently, because none becomes ready until a majority is running.
+    // Start the nodes concurrently, because no node becomes ready until a majority is running.
     let mut nodes: Vec<Running> = thread::scope(|scope| {
         let spawn_node = |node| {
             let cluster = &cluster;

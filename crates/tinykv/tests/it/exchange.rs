@@ -67,7 +67,7 @@ async fn import_accepts_spreadsheet_and_reports_rejected_row() {
     );
 
     let long = format!("{},1,", "k".repeat(10_000));
-    for (row, reason) in [(",1,", "key is empty"), (&long, "10000 bytes"), ("a,1,5", "no TTLs")] {
+    for (row, reason) in [(",1,", "key must not be empty"), (&long, "10000 bytes"), ("a,1,5", "no TTLs")] {
         let text = format!("key,value,expire_at_ms\nfirst,1,\n{row}\n");
         let (_, _, stderr) = run(&cluster, &["import"], text.as_bytes());
         assert!(stderr.contains("standard input:3: ") && stderr.contains(reason), "{stderr}");

@@ -53,7 +53,7 @@ pub(crate) fn output(program: &str, dir: &Path, args: &[&str]) -> (i32, String, 
     )
 }
 
-/// A running process. It is killed on drop, so that it cannot outlive a failed test.
+/// A running process. The process is killed on drop, so that it cannot outlive a failed test.
 pub(crate) struct Running(Child);
 
 impl Running {
@@ -170,7 +170,8 @@ async fn channel(addr: &serde_json::Value) -> tonic::transport::Channel {
     tonic::transport::Endpoint::from_shared(uri).unwrap().connect().await.unwrap()
 }
 
-/// The members listen on ephemeral ports, so their addresses change across the restart.
+/// Transfers the leadership among three scheduler members, before and after a restart. The members
+/// listen on ephemeral ports, so their addresses change across the restart.
 #[test]
 fn dev_schedulers_transfer_leadership_and_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -205,7 +206,8 @@ fn dev_schedulers_transfer_leadership_and_survive_restart() {
     }
 }
 
-/// Real clients keep their `BatchCommands` and TSO streams open for their whole lifetime.
+/// Real clients keep their `BatchCommands` and TSO streams open indefinitely, so a graceful
+/// shutdown must close these streams instead of waiting for them.
 #[test]
 fn open_client_streams_do_not_delay_shutdown() {
     let dir = tempfile::tempdir().unwrap();
@@ -266,11 +268,12 @@ fn second_signal_exits_immediately() {
         tokio::select! {
             biased;
             ended = stuck => panic!("the stuck call should not complete, but returned {:?}", ended.map(|_| ())),
-            // The health check follows the stuck call on the same connection. Its response proves
-            // that the server has received the stuck call.
+            // The health check follows the stuck call on the same connection, so a health response
+            // proves that the server has received the stuck call.
             healthy = health.check(HealthCheckRequest::default()) => drop(healthy.unwrap()),
         }
-        // Keep the stuck call alive during the shutdown. Dropping it would cancel it.
+        // Keep the stuck call's future alive during the shutdown, because dropping the future would
+        // cancel the call.
         process.signal(Signal::TERM);
         process.wait_for("shutting down");
         process.signal(Signal::INT);
@@ -278,8 +281,8 @@ fn second_signal_exits_immediately() {
     });
 }
 
-/// The FORMAT file can be missing after an interrupted initialization or an accidental deletion.
-/// The store must never reinitialize existing data.
+/// The FORMAT file can be missing after an interrupted initialization or an accidental deletion. In
+/// that case, the store must not reinitialize its existing data.
 #[test]
 fn missing_format_file_keeps_data_and_rejects_other_cluster() {
     let dir = tempfile::tempdir().unwrap();
@@ -400,7 +403,7 @@ fn config_errors_report_location_and_exit_3() {
             "{stderr}"
         );
         assert!(
-            stderr.contains("error[TK1022]: wrong.toml:5:1 log.level takes one of"),
+            stderr.contains("error[TK1022]: wrong.toml:5:1 log.level must be one of"),
             "{stderr}"
         );
     }

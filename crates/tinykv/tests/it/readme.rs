@@ -1,5 +1,5 @@
-//! Runs the transcripts of the README and of docs/start.md, and compares the output with the
-//! page. Each page runs in order against its own cluster.
+//! Runs the console transcripts in README.md and docs/start.md, and checks that the actual output
+//! matches the documented output. The commands of each page run in order against a new cluster.
 //!
 //! A transcript is a fenced block marked `console`. Lines that start with `$ ` are commands, and
 //! the lines up to the next command are the expected output. Commands run in a shell, with `tinykv`
@@ -67,7 +67,8 @@ async fn getting_started_transcripts_match_actual_output() {
     check_transcripts("docs/start.md").await;
 }
 
-/// Runs the transcripts of `page` against a new cluster. The path is relative to the repository.
+/// Runs the transcripts of `page` against a new cluster. `page` is a path relative to the
+/// repository root.
 async fn check_transcripts(page: &str) {
     let dir = tempfile::tempdir().unwrap();
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_tinykv"));

@@ -16,7 +16,8 @@ use types::catalogue::CATALOGUE;
 
 use crate::processes::{EPHEMERAL_PORTS, Running, TINYKV, block_on, output};
 
-/// Compares `docs/reference/{name}.md` with the generated text, or rewrites it.
+/// Compares `docs/reference/{name}.md` with the generated text. If `UPDATE_DOCS` is set, rewrites
+/// the page first.
 fn check_page(name: &str, title: &str, body: &str) {
     let path = format!("../../docs/reference/{name}.md");
     let update = "UPDATE_DOCS=1 cargo test -p tinykv --test it reference";
@@ -39,13 +40,14 @@ fn cell(text: &str) -> String {
 
 /// Returns the output of `tinykv PATH --help`.
 fn help(path: &[String]) -> String {
-    // Help shows the values of environment variables, and wraps at `COLUMNS`.
+    // Clear the environment, because the help text includes the values of environment variables and
+    // wraps at `COLUMNS`.
     let output = Command::new(TINYKV).args(path).arg("--help").env_clear().output().unwrap();
     assert!(output.status.success(), "{path:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Returns the help of the command at `path` and of all commands below it, in depth-first order.
+/// Returns the help text of the command at `path` and of all its subcommands, in depth-first order.
 fn help_tree(path: Vec<String>) -> Vec<(Vec<String>, String)> {
     let text = help(&path);
     let listed = text.lines().skip_while(|line| *line != "Commands:").skip(1);
@@ -58,7 +60,7 @@ fn help_tree(path: Vec<String>) -> Vec<(Vec<String>, String)> {
     [(path, text)].into_iter().chain(children.into_iter().flat_map(help_tree)).collect()
 }
 
-/// Removes the options that every command repeats, and trailing spaces, from a help text.
+/// Removes the global options and any trailing spaces from a help text.
 fn without_global_options(help: &str) -> String {
     let mut is_global = false;
     let mut kept = String::new();
@@ -111,7 +113,8 @@ fn cli_page_is_current() {
         };
         let level = "#".repeat(path.len().max(1) + 1);
         let command = format!("tinykv {}", path.join(" "));
-        // The workloads of `tinykv bench` share one long list of options.
+        // The workloads of `tinykv bench` share one long list of options. Print that list only
+        // once.
         if let Some(start) = text.find("\nOptions:\n").filter(|start| 1000 < text.len() - start) {
             let first =
                 first_with_options.entry(text[start..].to_owned()).or_insert(command.clone());
@@ -174,7 +177,7 @@ fn errors_page_is_current() {
     check_page("errors", "Error codes", &body);
 }
 
-/// One metric family of a scrape.
+/// The metadata of one metric family in a scrape.
 #[derive(Default)]
 struct Metric {
     kind: String,
@@ -201,13 +204,13 @@ fn metrics_table(scrape: &str) -> String {
     for (name, Metric { kind, help, labels }) in metrics {
         let suffix = if kind == "counter" { "_total" } else { "" };
         let labels = Vec::from_iter(labels).join(", ");
-        writeln!(table, "| `{name}{suffix}` | {kind} | {labels} | {}. |", cell(&help)).unwrap();
+        writeln!(table, "| {name}{suffix} | {kind} | {labels} | {}. |", cell(&help)).unwrap();
     }
     table
 }
 
 /// Starts a cluster and returns the metrics of its scheduler and of a store. The cluster uses TLS
-/// and a data directory, because some metrics exist only with them.
+/// and a data directory, because some metrics exist only with TLS or a disk engine.
 fn scrape(dir: &Path) -> [String; 2] {
     let run = |args: &[&str]| {
         let (code, _, stderr) = output(TINYKV, dir, args);
@@ -220,7 +223,8 @@ fn scrape(dir: &Path) -> [String; 2] {
     let (_cluster, ready) =
         Running::start(TINYKV, dir, &[&["dev"], &tls[..], &EPHEMERAL_PORTS].concat());
     let addresses = [&ready["scheduler"], &ready["status"][0]].map(|port| port.as_str().unwrap());
-    // A family shows its labels only after it has a sample.
+    // Write a key first, because a scrape includes a metric's labels only after the metric has a
+    // sample.
     run(&[&["put", "key", "value", "--txn", "-e", addresses[0]], &tls[..]].concat());
 
     let [ca, cert, key] = files.map(|file| dir.join(file));

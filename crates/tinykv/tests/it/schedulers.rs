@@ -1,5 +1,5 @@
 //! Scheduler failover tests with three scheduler members and a store, each in its own process. The
-//! leader is killed repeatedly, and clients must see only a pause.
+//! leader is killed repeatedly. Client requests may be delayed, but must not fail.
 //!
 //! Each member has its own loopback address. On 127.0.0.1, another test could take a member's port
 //! while the member is down.
@@ -14,8 +14,8 @@ use crate::processes::{Running, TINYKV, block_on};
 
 const MEMBERS: usize = 3;
 
-/// Returns a loopback address that is derived from the process ID and `host`, so that no other test
-/// uses it.
+/// Returns a loopback address that no other test uses. The address is derived from the process ID
+/// and ends in the octet `host`.
 pub(crate) fn own_host(host: usize) -> String {
     let [.., high, low] = std::process::id().to_be_bytes();
     format!("127.{}.{low}.{host}", high | 128)
@@ -29,15 +29,16 @@ struct TestCluster {
 }
 
 impl TestCluster {
-    /// Assigns the members consecutive loopback addresses, starting at `host`. Starts no process.
+    /// Creates a cluster without starting any process. The members get consecutive loopback
+    /// addresses, starting at the octet `host`.
     fn new(host: usize) -> TestCluster {
         let root = tempfile::tempdir().unwrap();
         let addresses = (host..host + MEMBERS).map(|host| format!("{}:2379", own_host(host)));
         TestCluster { root, addresses: addresses.collect(), members: Vec::new() }
     }
 
-    /// Starts the initial members of a new cluster. They start concurrently, because none becomes
-    /// ready until a majority is running.
+    /// Starts the initial members of a new cluster. The members start concurrently, because no
+    /// member becomes ready until a majority is running.
     fn start() -> TestCluster {
         let mut cluster = TestCluster::new(1);
         cluster.members = thread::scope(|scope| {
@@ -69,7 +70,8 @@ impl TestCluster {
 
     fn run_store(&self, endpoints: &str) -> Running {
         let free = ["--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0"];
-        // The store discovers new members when it sends heartbeats, so send them often.
+        // The store discovers new scheduler members when it sends heartbeats, so use a short
+        // heartbeat interval.
         let fast_heartbeats = ["--config", "raftstore.pd-store-heartbeat-tick-interval=1s"];
         let args =
             ["--roles", "store", "-e", endpoints].into_iter().chain(free).chain(fast_heartbeats);
@@ -113,8 +115,9 @@ impl TestCluster {
     }
 }
 
-/// Increments a counter under both a transactional and a raw key, and checks both values and the
-/// timestamp order in each round. Runs until the `progress` receiver is dropped.
+/// Repeatedly increments a counter that is stored under a transactional key and under a raw key.
+/// Each round checks the two stored values and the order of the timestamps. Runs until the
+/// `progress` receiver is dropped.
 pub(crate) async fn run_counter(raw: RawClient, txns: TxnClient, progress: watch::Sender<u64>) {
     let mut latest = txns.timestamp().await.unwrap();
     let mut committed = latest;
@@ -186,8 +189,8 @@ fn first_scheduler_can_fail_after_others_join() {
         }
         assert_eq!(cluster.leader().await, 0);
         while !client.learner_members().await.unwrap().is_empty() {}
-        // Member lists are refreshed after five seconds. Wait eight, so that the client and the
-        // store know the new members.
+        // Clients and stores refresh their member list after five seconds. Wait eight seconds, so
+        // that the client and the store know the new members.
         let joined = cluster.last_heartbeat().await;
         while cluster.last_heartbeat().await < joined + 8_000_000_000 {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -168,8 +168,8 @@ async fn concurrent_transfers_preserve_total_balance() {
         opening.put(account(number), MONEY.to_string()).await.unwrap();
     }
     opening.commit().await.unwrap();
-    // Run transfers while the first region splits. The concurrent workload below then spans several
-    // regions.
+    // Run transfers until the initial region has split, so that the concurrent workload below spans
+    // several regions.
     let client = cluster.client().await.unwrap();
     let mut random = 99;
     while client.regions(KeyRange::all(), 3).await.unwrap().len() < 3 {

@@ -1,5 +1,5 @@
 //! `tinykv backup` and `tinykv restore`: back up a whole cluster to a directory or object store,
-//! and restore it.
+//! and restore a cluster from a backup.
 //!
 //! Results go to stdout. Progress goes to stderr, but only if stderr is a terminal.
 
@@ -69,30 +69,30 @@ enum Action {
         #[arg(value_name = "DIR")]
         dir: PathBuf,
     },
-    /// Check that backups are intact by reading them as a restore would.
+    /// Check that backups are intact by reading all their data.
     ///
-    /// The summary ends with "all whole" if every file is intact. Otherwise it gives the number of
-    /// "damaged" (corrupt) files. A "piece" is a chunk of backup data.
+    /// The summary ends with "all whole" if every file is intact, or with the number of "damaged"
+    /// (corrupt) files. A "piece" is a chunk of backup data.
     Verify(verify::VerifyArgs),
     /// Remove old backups, always keeping the newest backup of each cluster.
     ///
-    /// Data chunks ("pieces" in the output) that no remaining backup uses are removed too.
+    /// Also removes the data chunks ("pieces" in the output) that no remaining backup uses.
     Prune {
         /// Directory or s3://BUCKET/PREFIX that contains the backups.
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// Retention period, e.g. 7d. Backups older than this are removed.
+        /// Retention period, e.g. 7d. Older backups are removed.
         #[arg(long, value_name = "DURATION", value_parser = parse_keep)]
         keep: Duration,
-        /// Also allow the newest backup of this cluster to be removed. Use this for a cluster that
-        /// no longer exists.
+        /// Also allow removing the newest backup of the cluster with this ID. Use this option for a
+        /// cluster that no longer exists.
         #[arg(long, value_name = "ID")]
         forget_cluster: Vec<u64>,
     },
 }
 
-/// Parses the `--keep` duration, and requires a unit. A user who types `7` probably means days, but
-/// it would parse as seconds and prune almost every backup.
+/// Parses the `--keep` duration, and requires a unit. A user who types `7` probably means seven
+/// days, but a bare number would parse as seconds and prune almost every backup.
 fn parse_keep(text: &str) -> Result<Duration, String> {
     match text.trim().parse::<f64>() {
         Ok(number) if number != 0.0 => Err(format!("{text} has no unit; for days, write {text}d")),
@@ -199,9 +199,7 @@ fn show(done: &BackupSummary, format: Format) -> String {
             }
             if let Some(before) = lapsed {
                 text += &format!(
-                    "\n\
-                     All data was read, because the MVCC versions since backup {before} were no \
-                     longer protected from garbage collection."
+                    "\nThis was a full backup instead of an incremental one, because garbage collection may have removed MVCC versions written since backup {before}."
                 );
             }
             text + "\n"
@@ -229,7 +227,7 @@ fn keys(number: u64) -> String {
 }
 
 /// Opens a backup repository that should already exist. Returns an error if `dir` is a local path
-/// that is not a directory.
+/// and no directory exists there.
 fn existing_repository(dir: &Path) -> Result<Repository, CliError> {
     let repository = repository(dir)?;
     if !dir.to_string_lossy().contains("://") && !dir.is_dir() {
@@ -345,7 +343,7 @@ mod tests {
             chunks: 5,
             new_chunks: 2,
         };
-        insta::assert_snapshot!(show(&done, Format::Table), @"backup 20260131-081500-123: 1204 keys, 3.0 MiB; 2 of 5 pieces new; gone on with");
+        insta::assert_snapshot!(show(&done, Format::Table), @"backup 20260131-081500-123: 1204 keys, 3.0 MiB; 2 of 5 pieces new; resumed an interrupted backup");
         assert_eq!(show(&done, Format::Plain), "20260131-081500-123\n");
         let json: serde_json::Value = serde_json::from_str(&show(&done, Format::Json)).unwrap();
         assert_eq!((&json["keys"], &json["continued"]), (&1204.into(), &true.into()));
@@ -355,8 +353,7 @@ mod tests {
         );
         let extent = BackupType::BaseExpired("20260130-081500-123".to_owned());
         let summary = show(&BackupSummary { backup_type: extent, ..done }, Format::Table);
-        let why = "the MVCC versions since backup 20260130-081500-123 were no longer protected from \
-             garbage collection.\n";
+        let why = "garbage collection may have removed MVCC versions written since backup 20260130-081500-123.\n";
         assert!(summary.ends_with(why), "{summary}");
     }
 }

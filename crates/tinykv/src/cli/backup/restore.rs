@@ -40,8 +40,8 @@ pub(in crate::cli) struct RestoreArgs {
     /// Restore the newest backup whose name starts with NAME [default: the newest backup].
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
-    /// Restore a backup of the cluster with this ID. Use this if the location contains backups of
-    /// several clusters.
+    /// Restore a backup of the cluster with this ID. Use this option if the location contains
+    /// backups of several clusters.
     #[arg(long, value_name = "ID")]
     cluster: Option<u64>,
     /// Restore only this keyspace [default: all keyspaces, or DEFAULT with --prefix or --to].
@@ -50,7 +50,7 @@ pub(in crate::cli) struct RestoreArgs {
     /// Restore only keys with this prefix.
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
     prefix: Option<Key>,
-    /// Restore the keys under this prefix, which replaces the one given with --prefix.
+    /// Restore the keys under this new prefix, which replaces the prefix given with --prefix.
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
     to: Option<Key>,
     /// Restore only keys that do not exist, and leave all existing keys unchanged.
@@ -118,8 +118,8 @@ pub(in crate::cli) fn run(global: &Global, args: RestoreArgs) -> Result<(), CliE
     Ok(io::stdout().lock().write_all(text.as_bytes())?)
 }
 
-/// Selects the backup to restore. If the backups come from several clusters, the user must choose
-/// one, because the newest backup may belong to a rebuilt, empty cluster.
+/// Selects the backup to restore. If the backups come from several clusters, the user must choose a
+/// cluster, because the newest backup may belong to a rebuilt, empty cluster.
 fn choose(candidates: Candidates, cluster: Option<u64>) -> Result<Manifest, CliError> {
     let Candidates { newest, unreadable, .. } = candidates;
     let cluster = match cluster {
@@ -129,7 +129,8 @@ fn choose(candidates: Candidates, cluster: Option<u64>) -> Result<Manifest, CliE
     let chosen =
         newest.into_iter().find(|backup| cluster.is_none_or(|id| id == backup.header.cluster.0));
     match (chosen, unreadable) {
-        // Fail if a newer backup is unreadable, because it may be the one that the user expects.
+        // Fail if a newer backup is unreadable, because the user probably expects that newer backup
+        // to be restored.
         (Some(chosen), Some((name, error))) if chosen.header.name() < name => Err(error.into()),
         (Some(chosen), _) => Ok(chosen),
         (None, Some((_, error))) => Err(error.into()),

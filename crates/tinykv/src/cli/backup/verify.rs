@@ -27,8 +27,8 @@ pub(super) struct VerifyArgs {
     /// Verify only the newest backup whose name starts with NAME [default: all backups].
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
-    /// Delete corrupt files. The next backup rewrites corrupt chunks if the cluster still has their
-    /// data. A backup with a corrupt manifest is deleted.
+    /// Delete corrupt files. The next backup rewrites a deleted chunk if the cluster still has the
+    /// chunk's data. A backup with a corrupt manifest is deleted.
     #[arg(long)]
     remove_damaged: bool,
 }

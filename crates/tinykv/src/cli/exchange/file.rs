@@ -1,4 +1,5 @@
-//! Atomic creation of export files. An existing file is replaced only once the new one is complete.
+//! Atomic creation of export files. An existing file is replaced only after the new file is
+//! complete.
 
 use std::{
     fs::{self, File, Permissions},
@@ -9,17 +10,17 @@ use std::{
 
 use tempfile::{Builder, TempPath};
 
-/// A temporary file that replaces the destination on `commit`, and is deleted if dropped before
-/// that.
+/// A temporary file that `commit` renames to the destination. Dropping it without a commit deletes
+/// the file.
 pub(super) struct PendingFile {
     temp_path: TempPath,
     path: PathBuf,
 }
 
-/// Creates a temporary file that will replace `path`. If `path` is a pipe or a device, or its
-/// directory does not allow new files, opens `path` directly instead.
+/// Creates a temporary file that will replace `path`. Opens `path` directly instead if it is a pipe
+/// or a device, or if the temporary file cannot be created.
 pub(super) fn create(path: &Path) -> io::Result<(File, Option<PendingFile>)> {
-    // Resolve symlinks, so that the target is replaced and not the link.
+    // Resolve symlinks, so that the export replaces the link's target instead of the link.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let permissions = match fs::metadata(&path) {
         Ok(found) if !found.is_file() => return Ok((File::create(&path)?, None)),

@@ -25,15 +25,15 @@ use crate::cli::{
     output::{self, count, escape},
 };
 
-/// The maximum size of a record. It allows for the largest key-value pair with every byte written
-/// as a six-character escape.
+/// The maximum size of a record, in bytes. The limit fits the largest key-value pair even if every
+/// byte is written as a six-character JSON escape (`\u00NN`).
 pub(super) const RECORD_BYTES_MAX: usize =
     6 * (limits::KEY_BYTES_MAX + limits::VALUE_BYTES_MAX) + 1024;
 
 /// The number of leading bytes that are examined to detect the format and the header.
 const HEAD_BYTES: u64 = 64 << 10;
 
-/// The maximum number of pairs, and of bytes, in one write batch.
+/// The maximum number of pairs in one write batch. `BATCH_BYTES` limits the batch's size.
 const BATCH_PAIRS: usize = 4096;
 const BATCH_BYTES: usize = 4 << 20;
 
@@ -57,8 +57,8 @@ pub(super) const NOT_UTF8: &str = "invalid UTF-8; save the file as UTF-8, or spe
 pub(in crate::cli) struct ImportArgs {
     #[command(flatten)]
     text: TextArgs,
-    /// Treat backslashes in CSV cells as literal text instead of escapes. Do not use this on files
-    /// written by `tinykv export`.
+    /// Treat backslashes in CSV cells as literal text instead of escapes. Do not use this option on
+    /// files written by `tinykv export`.
     #[arg(long)]
     literal: bool,
     /// Character encoding of the file, such as windows-1252 [default: UTF-8, or UTF-16 with a byte
@@ -74,8 +74,8 @@ fn parse_encoding(label: &str) -> Result<&'static Encoding, &'static str> {
 
 /// A reader that yields key-value pairs from one input format.
 pub(super) trait Records {
-    /// Returns the next pair and the line on which it starts. The caller must stop at the first
-    /// error.
+    /// Returns the next pair and the number of the line where its record starts. The caller must
+    /// stop at the first error.
     fn next(&mut self, warnings: &mut Warnings) -> Result<Option<(u64, ExpiringPair)>, BadRecord>;
 }
 
@@ -98,8 +98,8 @@ impl BadRecord {
 pub(super) struct Warnings(pub(super) Vec<(u64, String)>);
 
 impl Warnings {
-    /// The maximum number of distinct warnings. This bounds memory and output if every record has
-    /// new unknown fields.
+    /// The maximum number of distinct warnings. Without a limit, a file with different unknown
+    /// fields in every record would produce unbounded warnings.
     const MAX: usize = 32;
 
     pub(super) fn add(&mut self, line: u64, text: &str) {
@@ -121,8 +121,8 @@ pub(in crate::cli) fn import(global: &Global, args: ImportArgs) -> Result<(), Cl
     let mut warnings = Warnings::default();
     let mut written = 0;
     let imported = block_on(async {
-        let client = args.text.space.connect(global).await?;
-        let space = space(&client, &args.text.space).await?;
+        let client = args.text.scope.connect(global).await?;
+        let space = space(&client, &args.text.scope).await?;
         let api = client.cluster_state().await?.api_mode;
         let options =
             csv::Options { is_literal: args.literal, allows_empty_key: api == ApiMode::V2 };
@@ -169,8 +169,8 @@ pub(super) fn open<'a>(
     warnings: &mut Warnings,
 ) -> Result<Box<dyn Records + 'a>, BadRecord> {
     let mut decoder = DecodeReaderBytesBuilder::new();
-    // Bypass the decoder for UTF-8. It would replace invalid sequences, which the readers must see
-    // in order to reject them.
+    // Bypass the decoder for UTF-8. The decoder would replace invalid byte sequences, but the
+    // readers need to see those sequences to reject them.
     let encoding = encoding.filter(|encoding| *encoding != encoding_rs::UTF_8);
     let mut input = decoder.encoding(encoding).utf8_passthru(true).strip_bom(true).build(input);
     let mut head = Vec::new();
@@ -210,8 +210,8 @@ fn buffered(head: Vec<u8>, rest: impl Read) -> impl BufRead {
 /// Parses an expiry time. An empty string means that the key never expires.
 pub(super) fn parse_expiry(text: &str) -> Result<Option<u64>, String> {
     let text = text.trim();
-    // Data frame libraries such as pandas write an integer column with missing values as floats, so
-    // accept a fraction of zero.
+    // Accept a suffix such as `.0`. Data frame libraries such as pandas write integers as floats if
+    // the column has missing values.
     let digits =
         text.split_once('.').filter(|(_, fraction)| fraction.bytes().all(|digit| digit == b'0'));
     match digits.map_or(text, |(digits, _)| digits).parse() {
@@ -235,8 +235,8 @@ pub(super) fn excerpt(text: &str) -> String {
     format!("\"{}{more}\"", escape(start.as_bytes()))
 }
 
-/// The cluster's limits on keys, values and TTLs. The import checks them itself, so that errors
-/// include a line number.
+/// The cluster's limits on keys, values and TTLs. The import checks these limits before writing, so
+/// that errors can include a line number.
 #[derive(Clone, Copy)]
 struct Limits {
     api: ApiMode,
@@ -249,7 +249,7 @@ impl Limits {
         let too_long = |part: &str, bytes: usize, max: usize| {
             format!("the {part} is {bytes} bytes long, which exceeds the limit of {max}")
         };
-        // The keyspace prefix counts towards the limit.
+        // In API mode v2, the 4-byte keyspace prefix counts towards the key size limit.
         let key_max = limits::KEY_BYTES_MAX - if self.api == ApiMode::V2 { 4 } else { 0 };
         let expires = pair.expire_at_ms.is_some();
         let (code, reason) = if pair.key.is_empty() && self.api != ApiMode::V2 {

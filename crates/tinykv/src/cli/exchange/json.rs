@@ -28,12 +28,12 @@ pub(super) fn write(out: &mut impl Write, pair: &ExpiringPair) -> io::Result<()>
     writeln!(out, "{}", Value::Object(object))
 }
 
-/// A streaming reader for the pairs in a JSON file. It holds one object in memory at a time, even
-/// within an array.
+/// A streaming reader for the pairs in a JSON file. It holds only one object in memory at a time,
+/// even if the file is one large array.
 pub(super) struct Objects<R> {
     input: R,
     line: u64,
-    /// The line on which the current array starts.
+    /// The line on which the current array starts, or `None` outside an array.
     array: Option<u64>,
 }
 
@@ -72,8 +72,8 @@ impl<R: BufRead> Objects<R> {
         }
     }
 
-    /// Reads through the brace that closes the current object. For invalid JSON, returns enough
-    /// text for the parser to report the error.
+    /// Reads the current object, up to and including its closing brace. If the JSON is invalid,
+    /// returns enough text for the parser to report the error.
     fn object(&mut self) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
         let (mut depth, mut in_string, mut is_escaped) = (0usize, false, false);
@@ -116,7 +116,8 @@ impl<R: BufRead> Records for Objects<R> {
         self.line += text.iter().filter(|&&byte| byte == b'\n').count() as u64;
         let text = str::from_utf8(&text).map_err(|_| BadRecord::new(line, NOT_UTF8))?;
         let fields = serde_json::from_str(text).map_err(|error| {
-            // Strip the parser's position, which is relative to the object and not to the file.
+            // Strip the line and column from the parser's message, because they are relative to the
+            // object instead of the file.
             let message = error.to_string();
             let message =
                 message.rsplit_once(" at line ").map_or(&*message, |(message, _)| message);

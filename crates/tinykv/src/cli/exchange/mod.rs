@@ -28,7 +28,7 @@ pub(super) use import::{ImportArgs, import};
 /// A file format for export and import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum TextFormat {
-    /// One JSON object per line, as `tinykv scan -o json` prints them. Import also reads a JSON
+    /// One JSON object per line, as printed by `tinykv scan -o json`. Import also accepts a JSON
     /// array.
     Jsonl,
     /// Comma-separated values with a header row, for spreadsheets.
@@ -38,8 +38,8 @@ enum TextFormat {
 /// Arguments shared by `tinykv export` and `tinykv import`.
 #[derive(Debug, Args)]
 struct TextArgs {
-    /// File to export to or import from. If it is omitted or -, standard output or standard input
-    /// is used.
+    /// File to export to or import from. Omit it, or pass -, to use standard output or standard
+    /// input.
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
     /// File format [default: csv if the file name ends in .csv; otherwise export writes jsonl, and
@@ -47,7 +47,7 @@ struct TextArgs {
     #[arg(long, value_enum)]
     format: Option<TextFormat>,
     #[command(flatten)]
-    space: ScopeArgs,
+    scope: ScopeArgs,
 }
 
 impl TextArgs {
@@ -86,7 +86,7 @@ async fn space(client: &client::Client, args: &ScopeArgs) -> Result<Space, CliEr
     })
 }
 
-/// The writer for exported pairs, by format.
+/// A writer for exported pairs, with one variant per file format.
 enum Sink {
     Jsonl(BufWriter<Box<dyn Write>>),
     Csv(Box<csv::Writer<Box<dyn Write>>>),
@@ -97,8 +97,8 @@ pub(super) fn export(global: &Global, args: ExportArgs) -> Result<(), CliError> 
     let text = args.text;
     let range = args.prefix.map_or_else(KeyRange::all, |key| data::prefix_range(key.0));
     block_on(async {
-        let client = text.space.connect(global).await?;
-        let mut pairs = PairReader::new(&client, space(&client, &text.space).await?, range).await?;
+        let client = text.scope.connect(global).await?;
+        let mut pairs = PairReader::new(&client, space(&client, &text.scope).await?, range).await?;
         let (out, pending): (Box<dyn Write>, _) = match text.file() {
             Some(path) => {
                 let (file, pending) =

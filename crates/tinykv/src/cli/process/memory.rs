@@ -1,15 +1,17 @@
 //! Helps keep a store within `memory.limit` by telling the allocator when memory is under pressure.
 //!
-//! An allocator normally caches freed memory, because reusing it is faster than requesting more
-//! from the OS. Under pressure, it should return freed memory immediately. The binary chooses the
-//! allocator, not this library, so the binary registers a hook that notifies it.
+//! An allocator normally caches freed memory, because reuse is faster than requesting more memory
+//! from the OS. Under pressure, the allocator should instead return freed memory to the OS
+//! immediately. This library does not know which allocator the binary uses, so the binary registers
+//! a hook that notifies the allocator.
 
 use std::{convert::Infallible, sync::OnceLock, time::Duration};
 
 use rustix::thread::disable_transparent_huge_pages;
 use server::{config::ByteSize, resident_bytes};
 
-/// With a limit below this size, the process is always treated as being under memory pressure.
+/// If `memory.limit` is below this size, the process is always treated as being under memory
+/// pressure.
 const SMALL_LIMIT: ByteSize = ByteSize::mib(512);
 
 /// The interval between checks of the resident set size.
@@ -29,8 +31,8 @@ pub(super) async fn watch(limit: ByteSize) -> Infallible {
     server::limit_resident(limit);
     let Some(hook) = ALLOCATOR.get() else { return std::future::pending().await };
     if limit < SMALL_LIMIT {
-        // A huge page cannot be returned to the OS while any part of it is in use. Ignore the error
-        // on systems that do not support this call.
+        // Disable transparent huge pages, because a huge page cannot be returned to the OS while
+        // any part of it is in use. Ignore the error on systems that do not support this call.
         let _ = disable_transparent_huge_pages(true);
     }
     let mut ticks = tokio::time::interval(INTERVAL);

@@ -90,15 +90,15 @@ fn banner_shows_addresses_and_example_command() {
         .to_string()
     };
     insta::assert_snapshot!(banner(Some(Path::new("./tinykv-data")), &addresses, Some(38 << 20)), @r"
-    tinykv 0.1.0 · dev cluster 7312099 · data in ./tinykv-data (--memory keeps nothing)
+    tinykv 0.1.0 · dev cluster 7312099 · data in ./tinykv-data (use --memory for a throwaway cluster)
 
-      scheduler  127.0.0.1:2379     any TiKV client connects here
+      scheduler  127.0.0.1:2379     PD endpoint for TiKV clients
       store      10.0.0.5:20160
       status     http://127.0.0.1:20180/metrics
       memory     256 MiB limit · 38.0 MiB used
 
     ready in 0.14 s — try:  tinykv put hello world && tinykv get hello
-    Ctrl-C stops it; twice stops it now.
+    Press Ctrl-C to shut down gracefully, or twice to exit immediately.
     ");
     let elsewhere = Addresses {
         scheduler: Some("127.0.0.1:41001".to_owned()),
@@ -107,14 +107,14 @@ fn banner_shows_addresses_and_example_command() {
         status: Vec::new(),
     };
     insta::assert_snapshot!(banner(None, &elsewhere, None), @r"
-    tinykv 0.1.0 · dev cluster 7312099 · data in memory, nothing is kept
+    tinykv 0.1.0 · dev cluster 7312099 · data in memory, lost on exit
 
-      scheduler  127.0.0.1:41001    any TiKV client connects here
+      scheduler  127.0.0.1:41001    PD endpoint for TiKV clients
       store      127.0.0.1:41002
       memory     256 MiB limit
 
     ready in 0.14 s — try:  tinykv put hello world -e 127.0.0.1:41001 && tinykv get hello -e 127.0.0.1:41001
-    Ctrl-C stops it; twice stops it now.
+    Press Ctrl-C to shut down gracefully, or twice to exit immediately.
     ");
 }
 

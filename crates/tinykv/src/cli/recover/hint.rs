@@ -7,8 +7,8 @@ use types::{PeerRole, StoreId};
 
 use super::super::output::count;
 
-/// Finds the regions that have no quorum on the stores in `present`. For each one, yields the
-/// stores of its missing voters, and whether all of its voters are missing.
+/// Finds the regions that have no quorum on the `surviving` stores. For each such region, yields
+/// the store IDs of the missing voters, and whether all voters are missing.
 fn without_quorum<'a>(
     regions: &'a [RegionInfo],
     present: &'a BTreeSet<StoreId>,
@@ -21,7 +21,8 @@ fn without_quorum<'a>(
     })
 }
 
-/// Returns the stores outside `present` that hold a voter of a region without a quorum.
+/// Returns the lost stores that hold a voter of a region without a quorum. A store is lost if it is
+/// not in `surviving`.
 pub(in super::super) fn needed_stores(
     regions: &[RegionInfo],
     present: &BTreeSet<StoreId>,
@@ -29,8 +30,8 @@ pub(in super::super) fn needed_stores(
     without_quorum(regions, present).flat_map(|(missing, _)| missing).collect()
 }
 
-/// Returns recovery advice for the regions that have no quorum on the stores in `present`, or
-/// `None` if there are no such regions.
+/// Returns recovery advice for the regions that have no quorum on the `surviving` stores, or `None`
+/// if every region has a quorum.
 pub(in super::super) fn quorum_loss_advice(
     regions: &[RegionInfo],
     present: &BTreeSet<StoreId>,

@@ -1,5 +1,5 @@
 //! `tinykv recover regions`: prints the recovery plan for regions that have lost quorum, and asks
-//! the scheduler to execute it.
+//! the scheduler to execute the plan.
 
 use std::{
     fmt::Write as _,
@@ -66,8 +66,9 @@ pub(super) fn run(global: &Global, args: RegionsArgs) -> Result<(), CliError> {
     })
 }
 
-/// Prints the recovery's stages as they appear, skipping the first `before`, until the recovery
-/// finishes. The scheduler continues even if this command exits.
+/// Polls the recovery until it finishes, and prints each new stage. Skips the first
+/// `earlier_stages` stages, which predate this command. The scheduler continues the recovery even
+/// if this command exits.
 async fn follow(recovery: &RegionsRecovery, before: usize) -> Result<(), CliError> {
     let mut printed = before;
     loop {

@@ -35,8 +35,8 @@ const UNRECOVERABLE: &str = "settings changed over HTTP, service safe points, an
      report. Running stores reconnect automatically if the new scheduler listens on the old \
      scheduler's address.")]
 pub(super) struct SchedulerArgs {
-    /// Data directory for the new scheduler [default: ./tinykv-data]. Any stopped stores in this
-    /// directory are read too.
+    /// Data directory for the new scheduler [default: ./tinykv-data]. If the directory contains
+    /// stopped stores, their metadata is read too.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Comma-separated addresses of the running stores.

@@ -4,10 +4,12 @@
 //! A line consists of words separated by whitespace. A word that starts with a quote extends to the
 //! matching quote. `"…"` supports escapes (`\n`, `\x00`, `\"`), and `'…'` is taken literally.
 //!
-//! In an unquoted word, quotes are ordinary characters, but whitespace between a pair of `"` does
-//! not end the word. This allows JSON values such as `put user/1 {"name":"ada l."}`. As on the
-//! command line, unquoted keys may contain escapes or be written in hexadecimal (`0x…`), and
-//! unquoted values are taken literally.
+//! Quotes inside an unquoted word are kept as part of the word, and whitespace between a pair of
+//! `"` does not end the word. JSON values therefore need no extra quoting, as in
+//! `put user/1 {"name":"ada l."}`.
+//!
+//! As on the command line, unquoted keys may contain escapes or be written in hexadecimal (`0x…`),
+//! and unquoted values are taken literally.
 
 use std::time::Duration;
 
@@ -289,8 +291,8 @@ fn closing(text: &str) -> Option<usize> {
     })
 }
 
-/// Returns the end offset of an unquoted word, which is the first whitespace outside a pair of `"`.
-/// Returns `None` if a `"` is not closed.
+/// Returns the end offset of the unquoted word at the start of `text`. The word ends at the first
+/// whitespace outside a pair of `"`. Returns `None` if a `"` is not closed.
 fn bare_end(text: &str) -> Option<usize> {
     let (mut inside, mut escaped) = (false, false);
     for (at, c) in text.char_indices() {
@@ -427,25 +429,25 @@ mod tests {
         let messages: Vec<String> =
             lines.iter().map(|line| format!("{line:24} {}", parse(line).unwrap_err())).collect();
         insta::assert_snapshot!(messages.join("\n"), @r#"
-        get                      a key is missing: get KEY
-        get a b                  too many words for get; a word with blanks is quoted: '…'
-        put a                    a value is missing: put KEY VALUE [ttl 10s]
-        put a {"x": 1, "y"       too many words for put; a word with blanks is quoted: '…'
-        put a [1, 2]             too many words for put; a word with blanks is quoted: '…'
-        put "a                   " is not closed
-        put 'a                   ' is not closed
-        put "a"b c               a blank must follow a closing quote
-        put "a\q" b              unknown escape "\q": write \\ for a backslash
-        get 0xzz                 "0xzz" is not hexadecimal; for a key of that text write \x30xzz
-        scan a b c               too many words: scan [START [END]] [prefix KEY] [limit N] [reverse] [keys]
-        scan limit x             "x" is no number: limit N
-        scan a prefix b          either prefix, or START and END
+        get                      missing key; usage: get KEY
+        get a b                  too many arguments for get; quote any argument that contains spaces: '…'
+        put a                    missing value; usage: put KEY VALUE [ttl 10s]
+        put a {"x": 1, "y"       too many arguments for put; quote any argument that contains spaces: '…'
+        put a [1, 2]             too many arguments for put; quote any argument that contains spaces: '…'
+        put "a                   missing closing quote (")
+        put 'a                   missing closing quote (')
+        put "a"b c               expected a space after the closing quote
+        put "a\q" b              unknown escape "\q": write \\ for a literal backslash
+        get 0xzz                 "0xzz" is not hexadecimal; to use it as a literal key, write \x30xzz
+        scan a b c               too many arguments; usage: scan [START [END]] [prefix KEY] [limit N] [reverse] [keys]
+        scan limit x             invalid limit "x": expected a number
+        scan a prefix b          prefix cannot be combined with START or END
         put a b ttl              "" is not a duration: write a number and a unit, such as 90s or 1h30m
-        cas a b                  a value is missing: cas KEY EXPECTED NEW, or: cas absent KEY NEW
+        cas a b                  missing value; usage: cas KEY EXPECTED NEW, or: cas absent KEY NEW
         \out xml                 \out takes table, json or plain
-        \time maybe              "maybe": \time takes on or off
-        frobnicate               unknown command "frobnicate"; \? lists them
-        "get" a                  a line begins with a command; \? lists them
+        \time maybe              invalid argument "maybe": \time takes on or off
+        frobnicate               unknown command "frobnicate"; type \? to list the commands
+        "get" a                  expected a command name; type \? to list the commands
         "#);
     }
 }

@@ -11,7 +11,7 @@ const NAMED_MAX: usize = 3;
 /// The TLS reports of the cluster's nodes and of this command.
 #[derive(Clone, Debug, Default)]
 pub(in super::super) struct Reports {
-    /// The report for this command's own certificates, or `None` if it does not use TLS.
+    /// The report for this command's own certificates, or `None` if the command does not use TLS.
     pub(in super::super) own: Option<Report>,
     /// The nodes' reports, each with a node name such as `store 1`. Nodes that run older versions
     /// send no report.
@@ -21,10 +21,11 @@ pub(in super::super) struct Reports {
 /// A certificate problem that an operator should know about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in super::super) struct Warning {
-    /// Whether the problem already prevents connections to the cluster, or will within days.
+    /// Whether the problem already prevents connections to the cluster, or will prevent them within
+    /// days.
     pub(in super::super) is_critical: bool,
     pub(in super::super) found: String,
-    /// The suggested remedy, or `None` if `found` already includes it.
+    /// The suggested remedy, or `None` if `message` already includes a remedy.
     pub(in super::super) remedy: Option<&'static str>,
 }
 
@@ -43,7 +44,8 @@ impl Reports {
         nodes.chain(self.own.iter().map(|report| ("this command", report)))
     }
 
-    /// Returns each distinct certificate, with the processes that report it.
+    /// Returns each distinct certificate, with the names of the processes that reported the
+    /// certificate.
     fn certificates(&self) -> BTreeMap<&Certificate, Vec<&str>> {
         let mut found = BTreeMap::<&Certificate, Vec<&str>>::new();
         for (holder, report) in self.all() {
@@ -51,8 +53,9 @@ impl Reports {
                 found.entry(certificate).or_default().push(holder);
             }
         }
-        // Drop client entries that duplicate a node certificate. Nodes connect to each other as
-        // clients, and an operator may run commands with a node's certificate.
+        // A node certificate can also be reported as a client certificate: nodes connect to each
+        // other as clients, and an operator may run commands with a node's certificate. Drop these
+        // duplicate client entries.
         let nodes: Vec<_> = found.keys().copied().filter(|one| one.kind == Kind::Node).collect();
         let own = self.own.iter().flat_map(|report| &report.certificates);
         found.retain(|&one, _| {
@@ -106,8 +109,8 @@ impl Reports {
                 defects.entry(defect).or_default().push(holder);
             }
         }
-        // Defects are not critical, because they may be harmless. For example, a single node never
-        // connects to another node.
+        // A certificate defect is not critical, because the cluster may never trigger it. For
+        // example, the node of a single-node cluster never connects to another node.
         warnings.extend(defects.into_iter().map(|(defect, holders)| Warning {
             is_critical: false,
             found: format!("{}: {defect}", join_names(&holders)),

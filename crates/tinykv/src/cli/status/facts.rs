@@ -37,14 +37,14 @@ pub(in super::super) struct Facts {
     pub(in super::super) learners: Vec<u64>,
     /// The scheduler members that this machine cannot reach, with the reason.
     pub(in super::super) unreachable_members: BTreeMap<u64, String>,
-    /// Whether the scheduler returned a timestamp. Transactions block until it does.
+    /// Whether the scheduler returned a timestamp. Transactions block while the TSO is unavailable.
     pub(in super::super) tso_available: bool,
-    /// The current time according to the TSO, whose clock also stamps heartbeats. Falls back to the
-    /// local clock if the TSO is unavailable.
+    /// The current time according to the TSO. The scheduler uses the same clock to timestamp
+    /// heartbeats. Falls back to the local clock if the TSO is unavailable.
     pub(in super::super) now_ms: u64,
     /// The configured number of replicas per region.
     pub(in super::super) replicas: usize,
-    /// The feature levels, or `None` if the scheduler's version predates them.
+    /// The feature levels, or `None` if the scheduler's version does not support feature levels.
     pub(in super::super) levels: Option<FeatureLevels>,
     pub(in super::super) stores: Vec<(StoreInfo, StoreStats)>,
     /// The name and version of the binary that each store runs.
@@ -57,10 +57,10 @@ pub(in super::super) struct Facts {
     pub(in super::super) plaintext_ports: Vec<String>,
     /// All regions, in key order.
     pub(in super::super) regions: Vec<RegionInfo>,
-    /// The scheduler's `schedule.max-store-down-time` setting, or `None` if it could not be
-    /// fetched.
+    /// The scheduler's `schedule.max-store-down-time` setting, or `None` if the request for it
+    /// failed.
     pub(in super::super) down_after: Option<Duration>,
-    /// The GC barriers, or the error from listing them.
+    /// The GC barriers, or the error message if they could not be listed.
     pub(in super::super) barriers: Result<Vec<Barrier>, String>,
     pub(in super::super) tls: Reports,
 }
@@ -75,16 +75,16 @@ impl Facts {
         let members = client.members().await?;
         let learners = client.learner_members().await?;
         let unreachable_members = client.unreachable_members(&members).await;
-        // Tolerate a failure here. After a restart, the scheduler may withhold timestamps while it
-        // waits for stores that are down.
+        // Continue without a timestamp if the request fails. After a restart, the scheduler may
+        // withhold timestamps while it waits for stores that are down.
         let timestamp = client.timestamp().await.ok();
         let now_ms = timestamp.map_or_else(|| RealClock::new().wall_ms(), TimeStamp::physical_ms);
         let replicas = client.max_peer_count().await?;
         let infos = client.stores().await?;
         let mut unreachable_stores = client.unreachable_stores(&infos).await;
         unreachable_stores.extend(replaced(&infos));
-        // A single scheduler may advertise an address that this machine cannot reach, so contact it
-        // at the configured endpoint.
+        // A single-member scheduler may advertise an address that this machine cannot reach, so use
+        // the configured endpoint for that member.
         let schedulers =
             members.iter().filter(|member| !unreachable_members.contains_key(&member.id));
         let schedulers = schedulers.filter_map(|member| {
@@ -133,8 +133,8 @@ impl Facts {
         })
     }
 
-    /// Returns the time since the store's last heartbeat, or `None` if it has not sent one yet,
-    /// e.g. because it just joined.
+    /// Returns the time since the store's last heartbeat. Returns `None` if the scheduler has no
+    /// heartbeat from the store, e.g. because the store just joined.
     pub(in super::super) fn heartbeat_age_ms(&self, store: &StoreInfo) -> Option<u64> {
         (store.last_heartbeat_ms > 0).then(|| self.now_ms.saturating_sub(store.last_heartbeat_ms))
     }
@@ -172,8 +172,8 @@ impl Facts {
         surviving
     }
 
-    /// Returns the stores that clients can use: those that send heartbeats and are reachable from
-    /// this machine.
+    /// Returns the stores that clients can use. A usable store sends heartbeats and is reachable
+    /// from this machine.
     pub(in super::super) fn available_stores(&self) -> BTreeSet<StoreId> {
         let mut available_stores = self.connected_stores();
         available_stores.retain(|store| !self.unreachable_stores.contains_key(store));
@@ -195,7 +195,7 @@ async fn max_store_down_time(global: &Global) -> Option<Duration> {
     typed::duration(settings["max-store-down-time"].as_str()?).ok()
 }
 
-/// Returns the reason that the store's decommission is blocked, if it is.
+/// Returns the reason why the store's decommission is blocked, or `None` if it is not blocked.
 async fn removal_blocker(global: &Global, store: StoreId) -> Option<String> {
     match pd::request(global, Method::Get, &format!("store/{store}")).await {
         Ok(response) => response["status"]["removal_obstacle"].as_str().map(str::to_owned),
@@ -203,8 +203,8 @@ async fn removal_blocker(global: &Global, store: StoreId) -> Option<String> {
     }
 }
 
-/// Returns the stores whose address a newer store has taken over, with a description. This happens
-/// when a machine loses its disk and rejoins as a new store.
+/// Returns the stores whose address a newer store has taken over, each with a message that names
+/// the newer store. A takeover happens when a machine loses its disk and rejoins as a new store.
 fn replaced(stores: &[StoreInfo]) -> BTreeMap<StoreId, String> {
     let registered = stores.iter().filter(|store| store.state != StoreState::Tombstone);
     let mut newest = BTreeMap::<&str, StoreId>::new();

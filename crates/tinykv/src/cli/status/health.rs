@@ -1,7 +1,7 @@
-//! Evaluates cluster health from the gathered facts: availability, problems and notes.
+//! Evaluates cluster health from a [`ClusterSnapshot`]: availability, problems and notes.
 //!
 //! A region is available if its leader and a majority of its voters are on available stores. A
-//! store is unavailable if its heartbeat is overdue or if this machine cannot reach it.
+//! store is unavailable if its heartbeat is overdue or if this machine cannot reach the store.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,17 +20,18 @@ use super::{
     machines::Machines,
 };
 
-/// A store is reported as low on disk space if the free fraction of its disk is below this value.
+/// The fraction of free disk space below which a store is reported as low on disk space.
 const LOW_DISK: f64 = 0.05;
 
 /// The number of replicas and the number of leaders on each store.
 type StoreCounts = BTreeMap<StoreId, (usize, usize)>;
 
 impl Status {
-    /// Evaluates the health of the cluster described by `facts`.
+    /// Evaluates the health of the cluster described by `snapshot`.
     pub(in super::super) fn new(facts: &Facts) -> Status {
-        // Cap the expected replica count at the number of stores, so that a single-store cluster is
-        // healthy.
+        // A region can have at most one replica per store. If there are fewer stores than
+        // configured replicas, expect only one replica per store. Otherwise a single-store cluster
+        // would always be reported as under-replicated.
         let up = facts.stores.iter().map(|(store, _)| store);
         let up = up.filter(|store| store.state == StoreState::Up);
         let replicas = facts.replicas.min(up.clone().count());
@@ -42,8 +43,9 @@ impl Status {
             .iter()
             .filter_map(|(info, stats)| store_problem(facts, info, stats))
             .collect();
-        // If a region needs a lost store for its quorum, that store cannot be drained. Omit the
-        // scheduler's decommission advice for it, because it would not work.
+        // A lost store cannot be decommissioned while a region needs that store for its quorum.
+        // Omit the scheduler's decommission advice for such stores, because the advice would not
+        // work.
         let surviving = facts.surviving();
         let needed = needed_stores(&facts.regions, &surviving);
         let obstacles = facts.removal_blockers.iter().filter(|(store, _)| !needed.contains(store));
@@ -64,8 +66,8 @@ impl Status {
         if regions.leaderless > 0 {
             problems.push(format!("{} without a leader", count(regions.leaderless, "region")));
         }
-        // Use the surviving stores here. A store is not lost just because this machine cannot reach
-        // it.
+        // Base the recovery advice on the surviving stores instead of the available stores. A store
+        // that this machine cannot reach may still be running.
         problems.extend(quorum_loss_advice(&facts.regions, &surviving));
         if regions.unknown_ranges > 0 {
             let ranges = count(regions.unknown_ranges, "range");
@@ -128,8 +130,9 @@ impl Status {
 /// Reports scheduler members that do not vote.
 ///
 /// The scheduler keeps an odd number of voters, so an even number of members leaves one learner as
-/// a spare. Any other learner awaits promotion. Until then the scheduler tolerates fewer failures
-/// than its member count suggests.
+/// a spare. The spare is reported as a note. Any other learner is still awaiting promotion and is
+/// reported as a problem, because the scheduler tolerates fewer failures than its member count
+/// suggests.
 fn report_learners(facts: &Facts, problems: &mut Vec<String>, notes: &mut Vec<String>) {
     let members = facts.members.len();
     match facts.learners[..] {
@@ -156,8 +159,8 @@ fn count_regions(
     let full: BTreeSet<StoreId> = full.collect();
     let mut regions = Regions { count: facts.regions.len(), ..Regions::default() };
     let mut counts = StoreCounts::new();
-    // The end key of the previous region, for detecting gaps. `None` once a region with no upper
-    // bound has been seen.
+    // The end key of the previous region, for detecting gaps. `None` after a region with no upper
+    // bound.
     let mut end_so_far = Some(&[][..]);
     for info in &facts.regions {
         let (_, live) = voters(info, &available);
@@ -201,8 +204,8 @@ fn store(facts: &Facts, info: &StoreInfo, stats: &StoreStats, counts: &StoreCoun
 
 /// Returns the store's state, as shown in the STATE column and in JSON output.
 fn store_state(facts: &Facts, store: &StoreInfo, stats: &StoreStats) -> &'static str {
-    // Mark a store as down only if it is also disconnected or unreachable, because `down_after` may
-    // be shorter than the heartbeat interval.
+    // Mark a store as down only if it is also disconnected or unreachable. The configured
+    // `max-store-down-time` may be shorter than the interval between a healthy store's heartbeats.
     let is_unavailable =
         facts.is_disconnected(store) || facts.unreachable_stores.contains_key(&store.id);
     match store.state {

@@ -8,12 +8,12 @@ use types::{PeerRole, StoreId};
 
 use super::super::output::count;
 
-/// The machines of a cluster, and the number of regions that depend on each.
+/// The machines of a cluster, and the number of regions whose quorum depends on each machine.
 #[derive(Debug, Default)]
 pub(super) struct Machines {
     /// The host of each store that is up.
     hosts: BTreeMap<StoreId, String>,
-    /// For each host, the number of regions that would lose quorum if it failed.
+    /// For each host, the number of regions that would lose quorum if the host failed.
     at_risk: BTreeMap<String, usize>,
 }
 
@@ -29,11 +29,11 @@ impl Machines {
         self.hosts.values().collect::<BTreeSet<_>>().len()
     }
 
-    /// Returns whether the failure of a single machine would cost the region its quorum, and if so,
-    /// counts the region against that machine.
+    /// Returns whether the region would lose quorum if a single machine failed. If so, also
+    /// increments that machine's count of at-risk regions.
     ///
-    /// Ignores single-machine clusters and regions with at most two voters, because no placement
-    /// can protect them.
+    /// Returns false for single-machine clusters and for regions with at most two voters, because
+    /// no placement can avoid the risk in those cases.
     pub(super) fn check_region(&mut self, info: &RegionInfo) -> bool {
         let voters = info.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
         let hosts: Vec<&String> =

@@ -77,7 +77,8 @@ pub(super) fn run_operators(section: &Section, site: &mut Site) {
                 .replace(&format!("store_id\":{nth}"), &format!("store_id\":#{}", store_id(nth)));
         }
         let text = text.replace('#', "");
-        // Retry, because the scheduler rejects an operator while the previous one is still running.
+        // Retry, because the scheduler rejects a new operator while the region's previous operator
+        // is still running.
         site.wait_until(name, |site| site.run_at("shell", &text).out.contains("is created"));
     };
     submit("transfer-leader");
@@ -109,8 +110,8 @@ pub(super) fn benchmark_disk(section: &Section, site: &mut Site) {
     assert!(site.ok(&bench).contains("sync"));
 }
 
-/// Removes the fourth store. Removing another one is rejected, because it would leave fewer stores
-/// than replicas.
+/// Decommissions the fourth store. Then checks that decommissioning another store is rejected,
+/// because the cluster would have fewer stores than replicas.
 pub(super) fn remove_a_store(section: &Section, site: &mut Site) {
     let remove = section.command("tinykv stores remove");
     site.ok(&remove.replace('N', &site.store_id(4)));
@@ -169,7 +170,7 @@ pub(super) fn recover_lost_quorum(section: &Section, site: &mut Site) {
     });
     let mut recovery = site.command("shell", &format!("{recover} --yes")).spawn().unwrap();
     let mut lines = BufReader::new(recovery.stderr.take().unwrap()).lines().map_while(Result::ok);
-    assert!(lines.any(|line| line.contains("Unsafe recovery begins")));
+    assert!(lines.any(|line| line.contains("Unsafe recovery started")));
     site.kill("scheduler-1");
     recovery.wait().unwrap();
     site.start_scheduler();
@@ -191,8 +192,8 @@ pub(super) fn store_address_and_labels(section: &Section, site: &mut Site) {
     assert_eq!(site.api("config/replicate")["location-labels"], "zone,host");
 }
 
-/// Checks only the upgrade steps, using a single version. Compatibility between versions is covered
-/// by the mixed-version soak run.
+/// Runs the upgrade steps with a single version. The mixed-version soak run tests compatibility
+/// between versions.
 pub(super) fn upgrade(section: &Section, site: &mut Site) {
     site.ok("tinykv put x 1 --txn");
     site.stop("store-2");
@@ -225,7 +226,8 @@ fn assert_restores_deleted_key(site: &mut Site, command: &str) {
     assert_eq!(site.ok("tinykv get x"), "1\n");
 }
 
-/// Requires root, because it fills a loop device instead of a real disk.
+/// Fills a store's disk, and checks that the store rejects writes until space is freed. The disk is
+/// a loop device, so the test requires root.
 pub(super) fn disk_space(_: &Section, site: &mut Site) {
     if let Err(why) = disk::check_supported() {
         println!("SKIPPED: full-disk test: {why}");

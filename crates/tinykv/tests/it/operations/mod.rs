@@ -1,7 +1,5 @@
-//! Tests the procedures in docs/operating. The commands are extracted from the manual, so it
-//! cannot contain untested commands.
-//!
-//! The test fails if a page has a command that no procedure runs.
+//! Tests the procedures in docs/operating. The tests extract their commands from the manual's
+//! pages, and fail if a page has a command that no procedure runs.
 #![cfg(all(feature = "cli", target_os = "linux"))]
 
 mod machines;
@@ -18,12 +16,12 @@ use std::{
 
 use self::{page::Section, site::Site};
 
-/// A test that follows one section of the manual. It starts from the state that the previous
-/// procedures in its group left behind.
+/// A test that follows one section of the manual. The test starts from the cluster state that the
+/// previous procedures in its group left behind.
 type Procedure = fn(&Section, &mut Site);
 
-/// The procedures, by section title. Each inner slice is a group that runs sequentially on its own
-/// test site.
+/// The procedures, by section title. Each inner slice is a group of procedures that run
+/// sequentially on a separate [`Site`].
 const PROCEDURES: [&[(&str, Procedure)]; 6] = [
     &[
         ("Start and stop nodes", machines::start_and_stop),

@@ -5,7 +5,8 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-/// The path is relative to the package directory, which is where Cargo runs tests.
+/// The directory of the manual's pages, relative to the package directory in which Cargo runs
+/// tests.
 const PAGES: &str = "../../docs/operating";
 
 /// A section of the manual, from one second-level heading to the next.
@@ -22,8 +23,8 @@ pub(super) struct Command {
 }
 
 impl Section {
-    /// Returns the first command that starts with `prefix` and has not been run yet, and marks it
-    /// as run.
+    /// Returns the first command that starts with `prefix` and has not been run yet. Marks the
+    /// command as executed.
     pub(super) fn command(&self, prefix: &str) -> &str {
         let mut matching = self.commands.iter().filter(|command| command.text.starts_with(prefix));
         let Some(command) =
@@ -61,8 +62,8 @@ pub(super) fn read() -> Vec<Section> {
 /// Splits a page into sections and extracts their commands.
 ///
 /// In a fenced block, a command is a line that starts with `$ `. A `NAME=value` line defines a
-/// variable for the rest of the block. In prose, a command is a code span that starts with `tinykv`
-/// and has more than just a subcommand name.
+/// variable for the rest of the block. In prose, a command is a code span that consists of `tinykv`
+/// and at least two more words.
 fn sections(page: &str) -> Vec<Section> {
     let mut sections = Vec::new();
     for part in format!("\n{page}").split("\n## ").skip(1) {

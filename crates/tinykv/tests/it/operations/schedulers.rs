@@ -30,7 +30,7 @@ pub(super) fn recover_lost_scheduler(section: &Section, site: &mut Site) {
     let done = site.run_at("scheduler-1", &format!("{recover} --yes"));
     assert_eq!(done.code, 0, "{done:?}");
     let again = site.run_at("scheduler-1", &format!("{recover} --yes"));
-    assert!(again.code == 1 && again.err.contains("has the scheduler of cluster"), "{again:?}");
+    assert!(again.code == 1 && again.err.contains("already contains"), "{again:?}");
     site.start_scheduler();
     assert_eq!(site.ok("tinykv get x"), "3\n");
     site.ok("tinykv put y 1");
@@ -82,7 +82,7 @@ pub(super) fn several_schedulers(section: &Section, site: &mut Site) {
     site.start(&node(3), &own(start_command, 1, 3));
     site.wait_until("there are three voters again", |site| votes(site) == 3);
 
-    // Replace a member's machine: remove the member, and join a new one on another address.
+    // Replace a member's machine: remove the member, and add a new member on another address.
     let remove = section.command("tinykv scheduler remove");
     let join = section.command("tinykv start --roles scheduler");
     let lost = id_of(site, 3);

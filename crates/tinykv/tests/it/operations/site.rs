@@ -35,8 +35,9 @@ pub(super) struct Site {
     /// The first three octets of the site's loopback addresses, including the final dot.
     net: String,
     running: BTreeMap<String, Process>,
-    /// A node's small loop disk. Field order matters: the disk is unmounted after the processes are
-    /// killed, and before `root`, which contains it, is deleted.
+    /// The loop disk that `put_on_small_disk` created, if any. Field order matters for dropping:
+    /// the processes are killed first, then the disk is unmounted, and then `root` is deleted along
+    /// with the disk image.
     disk: Option<LoopDisk>,
     root: tempfile::TempDir,
 }
@@ -50,8 +51,8 @@ pub(super) struct CommandOutput {
 }
 
 impl Site {
-    /// Creates a site without nodes. `number`, from 1 to 7, must be unique among the sites of this
-    /// process.
+    /// Creates a site without nodes. `number` must be between 1 and 7, and unique among the sites
+    /// of this process.
     pub(super) fn new(number: u8) -> Site {
         let [.., high, low] = std::process::id().to_be_bytes();
         // Keep the second octet below 128. Other tests use 128 and above.
@@ -166,7 +167,7 @@ impl Site {
         std::fs::remove_dir_all(self.root.path().join(dir)).unwrap();
     }
 
-    /// Fills the small disk until only `left` bytes are free.
+    /// Fills the loop disk until only `free_bytes` bytes are free.
     pub(super) fn fill_disk(&self, filler: &Path, left: u64) {
         fill(self.disk.as_ref().unwrap(), filler, left).unwrap();
     }
@@ -270,8 +271,8 @@ impl Site {
         });
     }
 
-    /// Returns the ID of the store at the manual's address `10.0.0.nth`. If several stores have
-    /// used the address, returns the newest.
+    /// Returns the ID of the store at the manual's address `10.0.0.{nth}`. If several stores have
+    /// used the address, returns the ID of the newest store.
     pub(super) fn store_id(&self, nth: usize) -> String {
         let address = self.map_addresses(&format!("10.0.0.{nth}:20160"));
         let stores = self.api("stores");

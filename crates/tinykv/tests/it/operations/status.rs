@@ -7,8 +7,8 @@ use client::{Client, Options};
 use super::{page::Section, site::Site};
 use crate::processes::{Running, TINYKV, block_on, output};
 
-/// Creates a GC barrier like the one that a backup leaves, and removes it with the manual's
-/// command.
+/// Creates a GC barrier with the name of a backup's barrier, and removes the barrier with the
+/// manual's command.
 pub(super) fn remove_gc_barrier(section: &Section, site: &mut Site) {
     let name = "tinykv-backup-20200101-020000-000";
     block_on(async {
@@ -57,5 +57,5 @@ fn status_reports_down_store_and_suggests_recovery() {
     let _empty = start(2, &store);
     let text = status();
     assert!(text.contains("no replica left") && text.contains("tinykv recover regions"), "{text}");
-    assert!(!text.contains("start another one"), "{text}");
+    assert!(!text.contains("add a store"), "{text}");
 }

@@ -15,7 +15,7 @@ const TITLE_LINES_MAX: usize = 10;
 /// The header row of a CSV file.
 #[derive(Debug)]
 pub(in super::super) struct Header {
-    /// The offset of the header's line terminator.
+    /// The byte offset in the file of the line break that ends the header row.
     pub(in super::super) end: usize,
     pub(super) line: u64,
     pub(super) delimiter: u8,
@@ -26,7 +26,7 @@ pub(in super::super) struct Header {
     pub(super) expiry: Option<usize>,
     /// Whether a space follows each delimiter, as in `key, value`.
     pub(super) is_padded: bool,
-    /// Whether the header is exactly the one that `tinykv export` writes.
+    /// Whether the header row is identical to the header that `tinykv export` writes.
     pub(super) is_export: bool,
 }
 
@@ -68,8 +68,8 @@ impl Header {
         Err(BadRecord::new(line, reason))
     }
 
-    /// Parses `row` as a header with the given delimiter. Returns `None` if it lacks a `key` or
-    /// `value` column.
+    /// Parses `row` as a header with the given delimiter. Returns `None` if the row lacks a `key`
+    /// or `value` column.
     fn parse(row: &str, delimiter: u8, line: u64, end: usize) -> Result<Option<Header>, BadRecord> {
         let mut reader = ReaderBuilder::new().delimiter(delimiter).from_reader(row.as_bytes());
         let Ok(cells) = reader.headers() else { return Ok(None) };
@@ -86,7 +86,8 @@ impl Header {
         let (Some(key), Some(value)) = (column(HEADING[0])?, column(HEADING[1])?) else {
             return Ok(None);
         };
-        // Also accept a third column with a similar name, such as `expires`, as the expiry time.
+        // If there is no `expire_at_ms` column, use the third column as the expiry time, provided
+        // that it has a similar name such as `expires`.
         let third = names.get(2).is_some_and(|name| name.starts_with("expir")).then_some(2);
         Ok(Some(Header {
             end,

@@ -2,10 +2,13 @@
 //!
 //! Unprintable bytes are escaped as `\xNN`, as in all other command-line output.
 //!
-//! Exports also guard against formula injection. A spreadsheet evaluates any cell that starts with
-//! `=`, `+`, `-` or `@`. In locales with a decimal comma, it also starts a new cell after each
-//! semicolon. The export therefore escapes such a leading character, unless the cell is a number.
-//! The spreadsheet then treats the cell as text, and an import restores the original bytes.
+//! Exports also guard against formula injection. A spreadsheet evaluates a cell as a formula if the
+//! cell starts with `=`, `+`, `-` or `@`. The export therefore writes such a leading character as
+//! `\xNN`, unless the cell is a plain number. An import decodes the escape and restores the
+//! original bytes.
+//!
+//! In locales that use a decimal comma, spreadsheets split CSV rows at semicolons. The export
+//! therefore also escapes a formula character that follows a semicolon.
 
 mod header;
 mod rows;
@@ -23,8 +26,8 @@ pub(super) use rows::{Options, Rows};
 
 const HEADING: [&str; 3] = ["key", "value", EXPIRE_AT_MS];
 
-/// The characters that start a spreadsheet formula. The last four are the full-width forms that
-/// some input methods produce.
+/// The characters that start a spreadsheet formula. The last four are full-width variants, which
+/// some East Asian input methods produce.
 const FORMULA: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 
 /// Writes a CSV header row, followed by one row per pair.
@@ -47,7 +50,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// Escapes `bytes` as a cell that no spreadsheet evaluates as a formula.
+/// Formats `bytes` as a CSV cell, escaped so that a spreadsheet does not evaluate it as a formula.
 fn cell(bytes: &[u8]) -> String {
     escape(bytes).split(';').map(escape_formula).collect::<Vec<_>>().join(";")
 }

@@ -35,10 +35,12 @@ pub(in super::super) struct Rows<R> {
 }
 
 impl<R: Read> Rows<R> {
-    /// Creates a reader for `input`, which must start at the header's line terminator.
+    /// Creates a reader for the data rows. `input` is the part of the file that follows the
+    /// header's last cell, so it begins with the line break that ends the header row.
     pub(in super::super) fn new(header: Header, input: R, options: Options) -> Rows<R> {
         let mut builder = ReaderBuilder::new();
-        // Spreadsheets omit empty cells at the end of a row.
+        // Allow rows of different lengths, because spreadsheets omit empty cells at the end of a
+        // row.
         builder.delimiter(header.delimiter).has_headers(false).flexible(true);
         let reader = builder.from_reader(Scanner::new(input, &header));
         Rows { reader, header, options, row: StringRecord::new() }
@@ -57,8 +59,9 @@ impl<R: Read> Rows<R> {
             warnings.add(line, "skipped a repeated header row");
             return Ok(None);
         }
-        // With a two-column header, accept a third cell as `expire_at_ms` only if it looks like a
-        // timestamp. A short number is more likely the rest of an unquoted "1,500".
+        // If the header has only two columns, treat a third cell as `expire_at_ms` only if the cell
+        // looks like a timestamp. A short number more likely comes from an unquoted value with a
+        // comma, such as `1,500`.
         let is_time = |cell: &str| {
             cell.len() == EXPIRY_DIGITS && cell.bytes().all(|byte| byte.is_ascii_digit())
         };
@@ -117,8 +120,9 @@ impl<R: Read> Rows<R> {
 
     fn is_blank(&self, line: u64) -> bool {
         let Rows { header, options, row, .. } = self;
-        // A row that looks blank can still be real data in an export: its key may consist of
-        // spaces, or be the empty key, which always comes first.
+        // In a file written by `tinykv export`, a row that looks blank can still be real data. The
+        // key may consist of spaces, or it may be the empty key. The empty key sorts first, so it
+        // can only be in the first row.
         let is_first = line == header.line + 1;
         let may_be_exported = header.is_export
             && row.len() == header.names.len()
@@ -156,8 +160,9 @@ impl<R: Read> Records for Rows<R> {
 
 /// Wraps the CSV parser's input, and records the line number and any quoting error of each row.
 ///
-/// This is needed because the parser accepts malformed quoting, buffers rows of any size, and
-/// miscounts lines after empty lines and carriage returns.
+/// The `csv` crate cannot provide this information: it accepts malformed quoting, and miscounts
+/// lines after empty lines and carriage returns. The scanner also limits the row size, because the
+/// crate buffers rows of any size.
 struct Scanner<R> {
     input: R,
     delimiter: u8,
@@ -181,7 +186,8 @@ enum State {
     CellStart,
     Unquoted,
     Quoted,
-    /// Just after a closing quote, or after the first quote of an escaped quote (`""`).
+    /// The previous byte was a quote inside a quoted cell. That quote either closes the cell or
+    /// starts an escaped quote (`""`).
     Quote,
 }
 
