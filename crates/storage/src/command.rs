@@ -1,8 +1,9 @@
 //! Commands, which are validated writes with keys and values in their stored encoding.
 //!
-//! Each command is stored in a Raft log entry. Its effect must depend only on the command and the
-//! preceding state, never on the clock or configuration of the store that applies it. This is why a
-//! compare-and-swap carries the proposer's time.
+//! Each command is stored in a Raft log entry. A command's effect must depend only on the command
+//! and the preceding state, never on the clock or configuration of the store that applies it. For
+//! example, a compare-and-swap carries the proposer's time, so that all replicas agree on whether a
+//! value has expired.
 
 use types::{Bytes, Cf, Modify, Region, TimeStamp};
 
@@ -13,8 +14,8 @@ pub(crate) enum Command {
     Change(Modify),
     /// Several unconditional modifications, applied in order.
     Changes(Vec<Modify>),
-    /// Deletes MVCC versions that no read at or above a GC safe point needs. Reads below the safe
-    /// point are rejected from then on.
+    /// Deletes MVCC versions that are not visible to any read at or above a GC safe point. Once
+    /// this command is applied, the store rejects reads below the safe point.
     Gc {
         /// The GC safe point.
         safe_point: TimeStamp,
@@ -23,7 +24,7 @@ pub(crate) enum Command {
     },
     /// A modification that is conditional on the current value.
     CompareAndSwap(CompareAndSwap),
-    /// Deletes those of the given keys that are still expired at apply time.
+    /// Deletes each of the given keys if it is still expired at apply time.
     RemoveExpired {
         /// The proposer's wall clock time, in Unix milliseconds.
         now_ms: u64,
@@ -88,8 +89,9 @@ impl Command {
         }
     }
 
-    /// Returns the smallest and largest stored key that the command touches. For a range deletion
-    /// only the start key counts, since the whole range was already checked against the region.
+    /// Returns the smallest and largest stored key that the command touches. A range deletion
+    /// contributes only its start key, because the whole range was already checked against the
+    /// region.
     pub(crate) fn key_bounds(&self) -> Option<(Bytes, Bytes)> {
         let key_of = |change: &Modify| match change {
             Modify::Put { key, .. } | Modify::Delete { key, .. } => key.clone(),

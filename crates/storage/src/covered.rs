@@ -1,4 +1,4 @@
-//! Tracks which key ranges a pass over the data has already visited.
+//! A set of key ranges. A GC pass uses it to track the ranges that it has already scanned.
 
 use std::collections::BTreeMap;
 

@@ -57,7 +57,8 @@ pub(crate) fn encode(command: &Command) -> Bytes {
     writer.finish().into()
 }
 
-/// Returns the length of [`encode`]'s output. It is only an estimate for a compare-and-swap.
+/// Returns the length of [`encode`]'s output. The length is exact for all commands except
+/// compare-and-swap, where it is an estimate.
 fn encoded_len(command: &Command) -> usize {
     let change_len = |change: &Modify| match change {
         Modify::Delete { .. } => 6 + change.size(),
@@ -121,8 +122,8 @@ fn put_change(writer: &mut Writer, change: &Modify) {
 
 fn get_changes(bytes: &Bytes, reader: &mut Reader<'_>) -> Result<Vec<Modify>, DecodeError> {
     let count = reader.u32()?;
-    // Cap the allocation. Each change takes at least 6 bytes: its kind, column family and key
-    // length.
+    // Cap the allocation, because `count` may be corrupt. Each change takes at least 6 bytes for
+    // its kind, column family and key length.
     let mut changes = Vec::with_capacity((count as usize).min(reader.remaining() / 6));
     for _ in 0..count {
         let kind = reader.u8()?;

@@ -5,17 +5,18 @@ use types::{ApiMode, ApiVersion, ClusterId, Code, ErrorClass, KeyMode, RegionErr
 /// The result of a storage operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// A storage error. The RPC services convert it to a wire error in one place (`store-server`).
-/// Region errors are sent in `region_error`, and all other errors as text with an error code.
+/// A storage error. The `store-server` crate converts it to a wire error. Region errors are sent in
+/// the response's `region_error` field, and all other errors are sent as text with an error code.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     /// The request was misrouted, or the store is busy.
     #[error(transparent)]
     Region(#[from] RegionError),
-    /// An API v1 cluster is pinned to the other key mode (raw or transactional).
+    /// The request's key mode (raw or transactional) differs from the mode that the API v1 cluster
+    /// is pinned to.
     #[error("this cluster holds {held} data and cannot serve {wanted} requests")]
     KeyModeConflict {
-        /// The key mode that the cluster's first write pinned.
+        /// The cluster's key mode, which was pinned by its first write.
         held: KeyMode,
         /// The key mode of the request.
         wanted: KeyMode,
@@ -26,7 +27,8 @@ pub enum Error {
         /// Why the scheduler request failed.
         reason: String,
     },
-    /// The request is for a different cluster, such as one that previously ran at this address.
+    /// The request is addressed to a different cluster, for example an earlier cluster at the same
+    /// address.
     #[error(
         "cluster id mismatch: the request is for cluster {request}, but this store belongs to \
          cluster {actual}"

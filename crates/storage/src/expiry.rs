@@ -1,19 +1,20 @@
 //! Scans for expired raw keys in bounded batches.
 //!
-//! Reads already hide expired values, so this only serves to reclaim space. The scan finds
-//! candidates, and a replicated command checks them again at apply time before it deletes them
-//! (`command.rs`). Unlike a per-replica compaction filter, this keeps replicas byte-identical and
-//! preserves keys that were rewritten after the scan.
+//! Reads already hide expired values, so expired keys are deleted only to reclaim space. The scan
+//! finds candidate keys, and a replicated command checks each candidate again at apply time before
+//! deleting it (`command.rs`). Unlike a per-replica compaction filter, this approach keeps replicas
+//! byte-identical. The second check preserves keys that were rewritten after the scan.
 
 use engine::Snapshot;
 use types::{Bytes, Cf, KeyRange};
 
 use crate::{layout::Layout, value};
 
-/// The scan stops once it has collected this many key bytes for one command.
+/// A scan batch ends once its expired keys total this many bytes. This bounds the size of the
+/// command that deletes them.
 const REMOVED_BYTES_MAX: usize = 1 << 20;
 
-/// The position at which a scan resumes, which is the first key not yet examined.
+/// The position at which a scan resumes: the first key that has not been examined yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Cursor {
     cf: Cf,
@@ -42,8 +43,8 @@ pub struct Sweep {
     pub finished: bool,
 }
 
-/// Examines up to `keys_max` raw keys in the range `within`, across all column families and
-/// starting at `cursor`.
+/// Scans for expired raw keys in the range `within`, across all column families. Starts at `cursor`
+/// and examines up to `keys_max` keys.
 pub(crate) fn find(
     layout: Layout,
     snapshot: &dyn Snapshot,

@@ -43,7 +43,7 @@ pub struct Identity {
     pub ident: StoreIdent,
     /// The store's regions in ID order, including tombstones.
     pub regions: Vec<RegionState>,
-    /// The cluster's pinned key mode, if this store has recorded it.
+    /// The cluster's pinned key mode, if this store has persisted it.
     pub key_mode: Option<KeyMode>,
 }
 
@@ -57,9 +57,9 @@ impl Identity {
 
 /// Returns the key ranges of a new cluster's initial regions, in key order and in stored encoding.
 ///
-/// API modes v1 and v1ttl start with a single region. API mode v2 starts with five, split at the
-/// raw and transactional boundaries of keyspace 0. The splits are needed because clients treat the
-/// end of a region as the end of the requested range.
+/// API modes v1 and v1ttl start with a single region. API mode v2 starts with five regions, so that
+/// the raw keys and the transactional keys of keyspace 0 each have a region of their own. The
+/// splits are needed because clients treat the end of a region as the end of the requested range.
 pub fn bootstrap_ranges(api: ApiMode) -> Vec<KeyRange> {
     let splits: &[&[u8]] = match api {
         ApiMode::V1 | ApiMode::V1Ttl => &[],
@@ -113,7 +113,7 @@ pub(crate) fn missing() -> crate::Error {
     })
 }
 
-/// Loads the store's registration state, or returns `None` if none has been saved.
+/// Loads the store's registration state, or returns `None` if it has never been persisted.
 pub fn load_registration_state(engine: &dyn Engine) -> Result<Option<RegistrationState>> {
     let read = |bytes: &[u8]| {
         let mut reader = payload(bytes)?;
@@ -123,7 +123,7 @@ pub fn load_registration_state(engine: &dyn Engine) -> Result<Option<Registratio
     Ok(state::read(&*engine.snapshot()?, &meta_key(STORE, REGISTRATION_STATE), read)?)
 }
 
-/// Durably saves the store's registration state.
+/// Persists the store's registration state and fsyncs it.
 pub fn save_registration_state(
     engine: &dyn Engine,
     registration: &RegistrationState,
@@ -137,7 +137,7 @@ pub fn save_registration_state(
     Ok(())
 }
 
-/// Adds a record of the pinned key mode to `batch`.
+/// Adds a write to `batch` that persists the pinned key mode.
 pub(crate) fn record_key_mode(batch: &mut WriteBatch, mode: KeyMode) {
     batch.put(ColumnFamily::Meta, meta_key(STORE, KEY_MODE), encode_key_mode(mode));
 }

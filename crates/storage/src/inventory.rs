@@ -1,5 +1,6 @@
-//! Builds a store's inventory of replicas and high-water marks, which disaster recovery uses to
-//! determine what is left of a cluster.
+//! Builds a store's inventory, which lists its replicas and the highest IDs and timestamps that it
+//! has seen. Disaster recovery uses the inventories to find out which parts of a cluster have
+//! survived.
 
 use engine::Engine;
 use raft_log::RaftLog;
@@ -18,7 +19,8 @@ pub fn inventory_on_disk(engine: &dyn Engine, log: &RaftLog) -> Result<Inventory
     take(engine, log, seen)
 }
 
-/// Builds the inventory of a store with the high-water marks `seen`. The store may be running.
+/// Builds the inventory of a store, which may be running. `seen` holds the store's highest IDs and
+/// timestamps.
 pub(crate) fn take(engine: &dyn Engine, log: &RaftLog, seen: Seen) -> Result<Inventory> {
     let identity::StoreIdent { cluster_id, store_id, api } =
         identity::load(engine)?.ok_or_else(identity::missing)?.ident;

@@ -1,14 +1,14 @@
-//! Key mode pinning. The first write to an API v1 cluster decides whether it holds raw or
+//! Key mode pinning. The first write to an API v1 cluster decides whether the cluster holds raw or
 //! transactional data.
 //!
 //! The scheduler is the source of truth, and pins the mode with a compare-and-set
-//! ([`KeyModePinner`]). A store calls it before its first write. The store caches the result in an
-//! atomic, so that later writes only pay for one load. It also records the result in
-//! [`engine::Family::Meta`], so that a restart does not need the scheduler. This record is written
-//! before the first write is proposed.
+//! ([`KeyModePinner`]). A store asks the scheduler to pin the mode before the store's first write.
+//! The store caches the result in an atomic, so that later writes only pay for one load. Before it
+//! proposes the first write, the store also persists the mode in [`engine::ColumnFamily::Meta`], so
+//! that it can restart without the scheduler.
 //!
 //! Reads never pin the mode. API modes v1ttl and v2 need no pinning: v1ttl only holds raw data, and
-//! v2 distinguishes the two kinds by key prefix.
+//! v2 distinguishes raw from transactional data by key prefix.
 
 use std::{
     future::Future,
@@ -24,13 +24,13 @@ pub type PinKeyModeFuture = Pin<Box<dyn Future<Output = Result<KeyMode, String>>
 
 /// Pins a cluster's key mode, normally by calling the scheduler.
 pub trait KeyModePinner: Send + Sync {
-    /// Durably pins `wanted` unless a mode is already pinned, and returns the pinned mode. This is
-    /// idempotent.
+    /// Durably pins the mode `requested` unless a mode is already pinned, and returns the pinned
+    /// mode. The call is idempotent.
     fn pin_key_mode(&self, wanted: KeyMode) -> PinKeyModeFuture;
 }
 
-/// This store's cached copy of the key mode. It only moves forward, from unknown to known to
-/// recorded on disk.
+/// This store's cached copy of the key mode. The mode starts out unknown, then becomes known, and
+/// is finally persisted. It never returns to an earlier state.
 #[derive(Debug, Default)]
 pub(crate) struct KeyModeCell(AtomicU8);
 

@@ -2,10 +2,11 @@
 //!
 //! In v1 and v1ttl, a raw key is stored as is. In v2, a raw key starts with `r` and a 3-byte
 //! keyspace ID, and is stored in memcomparable encoding. These keys form the *raw key space*. Raw
-//! requests are confined to it, because the same column families also hold transactional keys.
+//! requests are confined to the raw key space, because the same column families also hold
+//! transactional keys.
 //!
-//! Engines cannot store an empty key, so writing it fails and reading it finds nothing. In v2 it is
-//! always rejected, since it has no keyspace prefix.
+//! Engines cannot store an empty key, so a write of the empty key fails and a read finds nothing.
+//! API mode v2 rejects the read too, because the empty key has no keyspace prefix.
 
 use std::borrow::Cow;
 
@@ -19,7 +20,7 @@ pub(crate) const RAW_PREFIX: u8 = b'r';
 const RAW_END: &[u8] = b"s";
 /// The first byte of a transactional key in v2, except for legacy TiDB keys.
 const TXN_PREFIX: u8 = b'x';
-/// The length of a v2 key prefix, which is a mode byte and a 3-byte keyspace ID.
+/// The length of a v2 key prefix, which consists of a mode byte and a 3-byte keyspace ID.
 const KEYSPACE_PREFIX_BYTES: usize = 4;
 
 /// The key encoding rules of an API mode.
@@ -70,8 +71,8 @@ impl Layout {
         }
     }
 
-    /// Encodes a key for a lookup. Outside of v2 the empty key is allowed, because clients read it
-    /// to find the leader of the first region.
+    /// Encodes a key for a lookup. API modes v1 and v1ttl allow the empty key, because clients read
+    /// it to find the leader of the first region.
     pub(crate) fn stored(self, user_key: &[u8]) -> Result<Cow<'_, [u8]>> {
         if self.api != ApiMode::V2 && user_key.is_empty() {
             return Ok(Cow::Borrowed(user_key));
@@ -120,8 +121,9 @@ impl Layout {
         Ok(KeyRange::new(key::encode(lower), key::encode(upper)))
     }
 
-    /// Encodes the range of an `UnsafeDestroyRange` request, which may cover any keys. `held` is
-    /// the key mode of a v1 cluster, whose transactional keys are stored in memcomparable encoding.
+    /// Encodes the range of an `UnsafeDestroyRange` request, which may cover both raw and
+    /// transactional keys. `key_mode` is the pinned key mode of a v1 cluster. It matters because v1
+    /// stores transactional keys in memcomparable encoding and raw keys as is.
     pub(crate) fn destroyed_range(
         self,
         start: &Bytes,
@@ -157,9 +159,9 @@ impl Layout {
     }
 }
 
-/// Returns the v2 keyspace prefix of a transactional key, or an empty slice if it has none. The
-/// rest of the key is what the SQL layer sees. This is unambiguous because table keys never start
-/// with `x`.
+/// Returns the v2 keyspace prefix of a transactional key, or an empty slice if the key has no
+/// prefix. The SQL layer sees only the part of the key after the prefix. A table key cannot be
+/// mistaken for a prefixed key, because table keys never start with `x`.
 pub fn txn_keyspace(user_key: &[u8]) -> &[u8] {
     match user_key.split_at_checked(KEYSPACE_PREFIX_BYTES) {
         Some((keyspace, _)) if keyspace[0] == TXN_PREFIX => keyspace,

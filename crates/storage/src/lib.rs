@@ -4,8 +4,8 @@
 //! A **read** runs on the caller's thread. [`Storage::view`] takes one engine snapshot and one
 //! clock reading, so all reads through that [`View`] see the same state. A **write** becomes a
 //! command (`command.rs`) and is proposed as an entry in its region's Raft log
-//! (`shell/replicated.rs`, `entry.rs`). It takes effect when the entry is committed and applied
-//! (`machine.rs`). A standalone store uses the same path, with a single voter per region.
+//! (`shell/replicated.rs`, `entry.rs`). The write takes effect when the entry is committed and
+//! applied (`machine.rs`). A standalone store uses the same path, with a single voter per region.
 //!
 //! Invariants:
 //!
@@ -17,9 +17,9 @@
 //!    all earlier commands.
 //! 3. A read takes its snapshot first and is checked against the region afterwards.
 //!
-//! All modules outside `shell/` are cores: they do not read the clock, start threads or block on
-//! anything but the engine. This crate has no gRPC code. The `store-server` crate translates RPCs
-//! into calls to it.
+//! All modules outside `shell/` are pure logic: they do not read the clock, start threads or block
+//! on anything but the engine. This crate has no gRPC code. The `store-server` crate translates
+//! RPCs into calls to this crate.
 #![forbid(unsafe_code)]
 
 mod command;

@@ -20,7 +20,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct CommandMachine {
     pub(crate) api: ApiMode,
-    /// The store's GC safe point, which transactional requests are checked against.
+    /// The store's GC safe point. Transactional requests are checked against it.
     pub(crate) safe_point: SafePoint,
 }
 

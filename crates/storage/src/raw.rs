@@ -2,10 +2,10 @@
 //!
 //! The checks run in this order:
 //!
-//! 1. The request itself: API version, column family, keys, values and TTL.
-//! 2. Its routing: store, region, peer and epoch.
+//! 1. The request's fields: API version, column family, keys, values and TTL.
+//! 2. The request's routing: store, region, peer and epoch.
 //! 3. Whether the keys are in the region.
-//! 4. The entry size. This comes last because the error includes the region ID.
+//! 4. The entry size. This check comes last because its error includes the region ID.
 
 use std::sync::Arc;
 
@@ -29,8 +29,8 @@ pub(crate) struct Routed {
 }
 
 impl Routed {
-    /// Creates a routed command. A command that only deletes data is urgent regardless of
-    /// `is_urgent`.
+    /// Creates a routed command. A command that only deletes data is always allowed on an almost
+    /// full disk, even if `is_urgent` is false.
     pub(crate) fn new(region: Arc<Region>, command: Command, is_urgent: bool) -> Routed {
         let is_urgent = is_urgent || command.only_deletes();
         Routed { region, command, is_urgent }
@@ -65,8 +65,8 @@ impl Checks {
         self.route(ctx, Command::Change(Modify::Put { cf, key, value }))
     }
 
-    /// Builds a command that sets several keys. `ttls` must be empty, or hold one TTL for all
-    /// pairs, or one per pair.
+    /// Builds a command that sets several keys. `ttls` is either empty, a single TTL for all pairs,
+    /// or one TTL per pair.
     pub(crate) fn batch_put(
         &self,
         ctx: &RequestContext,

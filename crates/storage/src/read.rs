@@ -1,11 +1,12 @@
 //! Raw point reads, scans and checksums over one engine snapshot.
 //!
-//! The snapshot is always taken before the region is checked, so a successful check also covers the
-//! snapshot. All reads skip values that have expired according to the reader's clock.
+//! The snapshot is always taken before the region is checked, so a successful check also holds for
+//! the snapshot. All reads skip values that have expired according to the reader's clock.
 //!
-//! A response is either complete or an error, but never truncated. A client would take a truncated
-//! response for the end of the region and skip the remaining keys. Reads report the size of their
-//! results to the snapshot, which may interrupt them ([`Snapshot::add_response_bytes`]).
+//! A read returns either a complete response or an error, never a truncated response. A client
+//! would mistake a truncated response for the end of the region and skip the remaining keys. Each
+//! read reports the size of its results through [`Snapshot::add_response_bytes`], which can abort
+//! the read with an error.
 
 use crc_fast::{CrcAlgorithm, Digest};
 use engine::{Iter, Snapshot};
@@ -65,8 +66,8 @@ pub struct RawBatchScan {
 /// One page of raw pairs from the start of a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RawPage {
-    /// The pairs in key order. Each has its expiry time in Unix milliseconds, or `None` if it never
-    /// expires.
+    /// The pairs in key order. Each pair comes with its expiry time in Unix milliseconds, or `None`
+    /// if it never expires.
     pub pairs: Vec<(KvPair, Option<u64>)>,
     /// Whether the region has more pairs in the range.
     pub has_more: bool,
@@ -75,7 +76,8 @@ pub struct RawPage {
 /// The result of a raw checksum request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
-    /// The XOR of the CRC-64/XZ checksums of each pair's key and value.
+    /// The XOR of the per-pair checksums. Each pair's checksum is the CRC-64/XZ of its key and
+    /// value.
     pub checksum: u64,
     /// The number of pairs.
     pub total_kvs: u64,
@@ -198,8 +200,8 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// Returns about `bytes` worth of pairs from the start of a range. The pair that crosses the
-    /// limit is included.
+    /// Returns pairs from the start of a range until their total size reaches `bytes`. The pair
+    /// that crosses the limit is included.
     pub(crate) fn page(
         &self,
         ctx: &RequestContext,
@@ -328,7 +330,8 @@ impl Reader<'_> {
         Ok(Some((KvPair { key, value }, parts.expire_at_ms)))
     }
 
-    /// Returns the stored value of a key. The empty key is never stored, so it skips the engine.
+    /// Returns the stored value of a key. Skips the engine lookup for the empty key, which is never
+    /// stored.
     fn get_stored(&self, cf: Cf, stored_key: &[u8]) -> Result<Option<Bytes>> {
         match stored_key.is_empty() {
             true => Ok(None),

@@ -1,9 +1,9 @@
 //! Checks a request's context against the regions on this store.
 //!
 //! The context names the cluster, store, region, peer and epoch from the client's region cache. All
-//! of them are checked before any key is accessed, and a mismatch makes the client refresh its
-//! cache. Regions can change at any time, so a write is checked again when it is proposed and when
-//! it is applied. A read is checked against the region state that was valid for its snapshot
+//! of these fields are checked before any key is accessed, and a mismatch makes the client refresh
+//! its cache. Regions can change at any time, so a write is checked again when it is proposed and
+//! when it is applied. A read is checked against the region state that was valid for its snapshot
 //! ([`Access`]).
 
 use std::sync::Arc;
@@ -24,10 +24,11 @@ pub(crate) struct Regions {
 /// The guarantee that makes it safe to read from a snapshot.
 #[derive(Clone, Debug)]
 pub(crate) enum Access {
-    /// The read relies on a leader lease that was valid at or after this instant, which precedes
-    /// the snapshot.
+    /// The read relies on the leader lease. The stamp is taken just before the snapshot, and the
+    /// lease must have been valid at or after that point.
     Leases(ReadStamp),
-    /// The leader granted a read index. Holds the region as of the snapshot.
+    /// The leader granted a read index. The field is the region's state at the time of the
+    /// snapshot.
     Granted(Arc<Region>),
 }
 
@@ -47,7 +48,7 @@ impl Regions {
         self.views.at(stored_key).map(|view| view.region)
     }
 
-    /// Returns the regions that this store leads. Background tasks only work on these.
+    /// Returns the regions that this store leads. Background tasks only process these regions.
     pub(crate) fn led(&self) -> Vec<Arc<Region>> {
         let all = self.views.all().into_iter();
         all.filter(|view| view.is_leader()).map(|view| view.region).collect()
@@ -56,9 +57,10 @@ impl Regions {
     /// Checks the context of a write and returns its region.
     ///
     /// The checks run in the order cluster, store, region, peer, epoch and leader. An empty context
-    /// gets `RegionNotFound`. As in TiKV, a context that has a region but no peer is treated as
-    /// addressed to store 0. A wrong peer ID means that the client knows another incarnation of the
-    /// peer, so it also gets `RegionNotFound` and refreshes its cache.
+    /// fails with `RegionNotFound`. As in TiKV, a context that has a region but no peer is treated
+    /// as addressed to store 0. A wrong peer ID means that the client has cached a different
+    /// incarnation of the peer. That case also fails with `RegionNotFound`, which makes the client
+    /// refresh its cache.
     pub(crate) fn check(&self, ctx: &RequestContext) -> Result<Arc<Region>> {
         let (region, leader) = self.find(ctx)?;
         match leader {
@@ -118,8 +120,9 @@ impl Regions {
         Ok((view.region, leader))
     }
 
-    /// Rejects a request for another cluster. This check is needed because a new cluster at the
-    /// same address reuses the store and region IDs of the old one.
+    /// Rejects a request that is addressed to another cluster. The other checks cannot detect such
+    /// a request, because a new cluster at the same address reuses the store and region IDs of the
+    /// old cluster.
     pub(crate) fn check_cluster(&self, ctx: &RequestContext) -> Result<()> {
         let (request, actual) = (ctx.cluster_id, self.cluster_id);
         match request == actual || request == ClusterId::default() {
@@ -148,8 +151,8 @@ impl Regions {
     }
 }
 
-/// Checks the request's region epoch. Data requests only depend on the key range, so `conf_ver` is
-/// ignored. Both older and newer versions are rejected.
+/// Checks the version in the request's region epoch, and rejects both older and newer versions.
+/// Ignores `conf_ver`, because data requests only depend on the region's key range.
 fn check_epoch(
     ctx: &RequestContext,
     region: &Region,
@@ -189,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns two regions that this store leads.
+    /// Returns a region lookup with two regions, both led by this store.
     fn regions() -> Regions {
         let views = Views::new(Arc::new(SimClock::new(Duration::ZERO)), Duration::ZERO);
         for (id, start, end) in [(9, "", "m"), (7, "m", "")] {

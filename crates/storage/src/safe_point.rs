@@ -1,9 +1,9 @@
 //! The store's GC safe point, below which MVCC versions may have been deleted.
 //!
 //! The safe point is raised before deletions become visible, and readers check it after taking
-//! their snapshot. A reader whose snapshot lacks a version is therefore guaranteed to see the
-//! raised safe point. All regions share one value, because safe points are cluster-wide and GC will
-//! soon reach the remaining regions too.
+//! their snapshot. If GC has removed a version from a reader's snapshot, the reader is therefore
+//! guaranteed to see the raised safe point. All regions on the store share one value, because the
+//! safe point is cluster-wide and GC soon processes every region.
 
 use std::sync::{
     Arc,
@@ -18,8 +18,8 @@ use types::{TimeStamp, marks::mutant};
 pub(crate) struct SafePoint(Arc<AtomicU64>);
 
 impl SafePoint {
-    /// Raises the safe point. Must be called before deleting versions that reads below `safe_point`
-    /// need.
+    /// Raises the safe point. Must be called before GC deletes any version that is visible below
+    /// `safe_point`.
     pub(crate) fn raise(&self, safe_point: TimeStamp) {
         self.0.fetch_max(safe_point.0, Ordering::SeqCst);
     }
@@ -28,8 +28,8 @@ impl SafePoint {
         TimeStamp(self.0.load(Ordering::SeqCst))
     }
 
-    /// Checks that GC has not deleted data that a read at `version` needs. Must be called after
-    /// taking the snapshot.
+    /// Rejects a read at `version` if it is below the safe point, where GC may have deleted data.
+    /// Must be called after taking the snapshot.
     pub(crate) fn check_read(&self, version: TimeStamp) -> Result<(), KeyError> {
         let safe_point = self.get();
         if version < safe_point && !mutant!("txn_reads_below_the_safe_point") {
@@ -39,8 +39,8 @@ impl SafePoint {
     }
 
     /// Checks that the transaction `start_ts` may lock a key. Must be called after taking the
-    /// snapshot. A `start_ts` equal to the safe point is rejected too, because GC may have deleted
-    /// its rollback record.
+    /// snapshot. Unlike a read timestamp, `start_ts` must be strictly above the safe point, because
+    /// GC may have deleted a rollback record at the safe point.
     pub(crate) fn check_start(&self, start_ts: TimeStamp) -> Result<(), KeyError> {
         let safe_point = self.get();
         let is_old = safe_point != TimeStamp::ZERO && start_ts <= safe_point;

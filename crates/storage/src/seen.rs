@@ -1,10 +1,10 @@
-//! The highest IDs and timestamps that a store has seen. A scheduler that has lost its state
-//! recovers from them.
+//! The highest IDs and timestamps that a store has seen. A scheduler that has lost its state uses
+//! them to recover its ID allocator and TSO.
 //!
 //! IDs are persisted in the region states and the Raft log ([`raftstore::highest_id`]). Read and
 //! commit timestamps are only tracked in memory and are lost in a crash. The store therefore
-//! persists a timestamp periodically, which bounds the timestamps that it can have seen since
-//! ([`UNRECORDED_MAX`]).
+//! persists a TSO timestamp periodically. No timestamp that the store sees exceeds the last
+//! persisted timestamp by more than [`UNPERSISTED_MAX`].
 
 use std::time::Duration;
 
@@ -26,12 +26,13 @@ use crate::{
 /// The key kind of the persisted timestamp.
 const SEEN_TIMESTAMP: u8 = 0x13;
 
-/// How far the timestamps lost in a crash can exceed the persisted one. This is three times
-/// [`RECORD_INTERVAL`], to allow for slow disks. If timestamps jump because a clock was changed,
-/// one is persisted immediately.
+/// The maximum amount by which a timestamp that the store has seen can exceed the last persisted
+/// timestamp. It is three times [`PERSIST_INTERVAL`], to allow for slow disks. If a clock change
+/// makes the TSO jump forward, the store persists the new timestamp immediately, so the bound still
+/// holds.
 pub(crate) const UNRECORDED_MAX: Duration = Duration::from_secs(60);
 
-/// How often to persist a timestamp with [`Storage::record_seen`](crate::Storage::record_seen).
+/// How often to persist a timestamp with [`Storage::persist_seen`](crate::Storage::persist_seen).
 pub const RECORD_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Reads a store's highest ID, timestamp, GC safe point and key mode from disk. The store may be
@@ -79,7 +80,7 @@ pub(crate) fn bound_after_crash(recorded: TimeStamp) -> TimeStamp {
     }
 }
 
-/// Durably records that the store has seen `ts`.
+/// Persists `ts` as a timestamp that the store has seen, and fsyncs it.
 pub(crate) fn write(engine: &dyn Engine, ts: TimeStamp) -> Result<()> {
     let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Meta, meta_key(RegionId(0), SEEN_TIMESTAMP), encode(ts));
@@ -109,7 +110,7 @@ mod tests {
         assert_eq!(
             &meta_key(RegionId(0), SEEN_TIMESTAMP)[..],
             [0, 0, 0, 0, 0, 0, 0, 0, 0x13],
-            "the key must use region 0, which older versions skip"
+            "the key must use region ID 0, which older binaries skip"
         );
         let encoded = encode(TimeStamp(0x0102));
         let (version, payload, _) = codec::get_record(&encoded).unwrap();
@@ -123,7 +124,7 @@ mod tests {
         assert_eq!(
             bound_after_crash(TimeStamp::ZERO),
             TimeStamp::ZERO,
-            "the bound should be zero without a record"
+            "the bound should be zero if no timestamp was persisted"
         );
         let seen = TimeStamp::compose(1_000_000, 7);
         write(&engine, seen).unwrap();

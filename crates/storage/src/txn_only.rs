@@ -11,7 +11,8 @@ use types::{Bytes, KeyRange};
 
 use crate::layout::RAW_PREFIX;
 
-/// The bounds of the stored raw keys. The memcomparable encoding keeps a key's first byte.
+/// The bounds of the stored raw keys. One byte is enough, because the memcomparable encoding
+/// preserves a key's first byte.
 const RAW_START: &[u8] = &[RAW_PREFIX];
 const RAW_END: &[u8] = &[RAW_PREFIX + 1];
 
@@ -53,8 +54,8 @@ impl Snapshot for TxnOnly<'_> {
     }
 }
 
-/// Wraps `iter` to skip raw keys, but only if `range` can contain any. Other scans have no
-/// overhead.
+/// Wraps `iter` so that it skips raw keys. If `range` cannot contain raw keys, returns `iter`
+/// unchanged to avoid the overhead.
 fn skipping(iter: Box<dyn Iter>, range: &KeyRange) -> Box<dyn Iter> {
     let overlaps = range.start < RAW_END && (range.end.is_empty() || RAW_START < range.end);
     if overlaps { Box::new(SkipRaw(iter)) } else { iter }
@@ -72,7 +73,7 @@ impl SkipRaw {
     }
 
     fn backward(&mut self, is_valid: bool) -> Result<bool> {
-        // `RAW_START` sorts before every encoded raw key, so this seek lands before all of them.
+        // `RAW_START` sorts before every encoded raw key, so this seek moves past all raw keys.
         if is_valid && self.0.key().starts_with(RAW_START) {
             self.0.seek_for_prev(RAW_START)
         } else {

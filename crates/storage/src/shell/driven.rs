@@ -32,8 +32,8 @@ impl fmt::Debug for Driven {
     }
 }
 
-/// The driver side of an externally driven store. It receives the store's requests and completes
-/// them.
+/// The driver side of an externally driven store. The external driver uses it to receive the
+/// store's requests and to complete them.
 #[derive(Debug)]
 pub struct Driver {
     manual_driver: ManualDriver<CommandResult, Ticket>,
@@ -45,8 +45,9 @@ pub struct Driver {
 pub struct EntryApplier(CommandMachine);
 
 impl Driven {
-    /// Creates the request side, the driver side and the entry applier of a store. The driver
-    /// writes to `log` and keeps `views` up to date. Request tokens start after `last`.
+    /// Creates the request side, the driver side and the entry applier of a store. The external
+    /// driver must write to `log` and keep `views` up to date. Request tokens start after
+    /// `last_token`.
     pub fn new(
         api: ApiMode,
         log: RaftLog,
@@ -72,8 +73,8 @@ impl Driver {
         self.manual_driver.inputs()
     }
 
-    /// Registers a read of the stored key range `range` at `ts`. Returns whether no in-flight lock
-    /// in the range can still commit at or below `ts`.
+    /// Raises `max_ts` to `ts` for a read of the stored key range `range`. Returns true if no
+    /// in-memory lock in the range can still commit at or below `ts`.
     pub fn are_over(&self, range: &KeyRange, ts: TimeStamp) -> bool {
         self.commits.check_read_ts(range, ts)
     }

@@ -2,10 +2,11 @@
 //! and proposes its changes as one Raft entry.
 //!
 //! The leader evaluates a command against its applied state (`txn::commands`). The resulting
-//! changes are proposed only for the term in which that state was read
+//! changes are accepted only in the term in which that state was read
 //! ([`raftstore::store::RequestKind::Write`]). The latches are held until the proposal completes,
 //! even if the caller is cancelled, so no other command is evaluated against state that is about to
-//! change. As a result, the evaluation has seen every earlier log entry that touches its keys.
+//! change. As a result, each command sees the effects of every earlier log entry that touches its
+//! keys.
 
 use std::{
     collections::BTreeMap,
@@ -42,11 +43,12 @@ pub trait TimestampOracle: Send + Sync {
     fn timestamp(&self) -> TimestampFuture;
 }
 
-/// The maximum number of attempts to evaluate a command while the region's leadership changes.
+/// The maximum number of attempts to evaluate a command. An attempt is repeated if the region's
+/// leadership changes during the evaluation.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// Commands of at least this many bytes run one at a time per region. From evaluation until apply,
-/// a command with many keys uses many times its size in memory.
+/// Commands of at least this many bytes run one at a time per region. This bounds memory use: until
+/// it is applied, a command with many keys occupies many times its own size.
 const LARGE_COMMAND_BYTES: usize = 1 << 20;
 
 /// The state shared by all transactional commands on a store.
@@ -57,12 +59,12 @@ pub(super) struct Executor {
     permits: LatchTable,
     waits: WaitTable,
     memory: Arc<Concurrency>,
-    /// For each region, the leader term in which `max_ts` was last synced with the TSO. The sync
-    /// covers reads served by earlier leaders.
+    /// For each region, the leader term in which `max_ts` was last synced with the TSO. Syncing
+    /// raises `max_ts` above all reads that earlier leaders served.
     synced: Mutex<BTreeMap<RegionId, u64>>,
     pub(super) timestamps: Option<Arc<dyn TimestampOracle>>,
     pub(super) ts_limit: TsLimit,
-    /// An upper bound on the timestamps that the store saw before it started.
+    /// An upper bound on the timestamps that the store saw before its last restart.
     pub(super) seen_before: TimeStamp,
     safe_point: SafePoint,
 }
@@ -76,8 +78,8 @@ pub(super) struct CommandGuards {
     _permit: Option<Latched>,
 }
 
-/// The locks that a command will release. Dropping this wakes a waiter for each lock. It is dropped
-/// after the latches, so that the waiters can retry immediately.
+/// The keys whose locks a command will release. Dropping this value wakes one waiter per key. It is
+/// dropped after the command's latches, so that the waiters can retry immediately.
 #[derive(Debug)]
 struct Unlocks {
     waits: WaitTable,
@@ -85,7 +87,8 @@ struct Unlocks {
 }
 
 impl Unlocks {
-    /// Collects the keys whose locks `changes` deletes. Skips the work if there are no waiters.
+    /// Collects the keys whose locks are deleted by `changes`. Collects nothing if no request is
+    /// waiting for a lock.
     fn of(changes: &[Modify], waits: &WaitTable) -> Unlocks {
         let mut keys = Vec::new();
         if !waits.is_empty() {
@@ -106,8 +109,8 @@ impl Drop for Unlocks {
     }
 }
 
-/// A guard for in-memory locks, which make a command's locks visible to readers until they are
-/// applied.
+/// Releases a command's in-memory locks when dropped. Readers see the in-memory locks until the
+/// command's changes are applied.
 struct Published {
     memory: Arc<Concurrency>,
     keys: Vec<Bytes>,
@@ -123,7 +126,7 @@ impl Drop for Published {
 
 impl fmt::Debug for Published {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Published").field(&self.keys).finish()
+        f.debug_tuple("MemoryLockGuard").field(&self.keys).finish()
     }
 }
 
@@ -132,7 +135,8 @@ impl fmt::Debug for Published {
 pub(super) enum LockAttempt {
     /// The request acquired its locks or failed with a key error.
     Done(Result<PessimisticLockResponse, KeyError>),
-    /// Another transaction holds one of the locks. The request should be retried when it is woken.
+    /// Another transaction holds one of the locks, and the request has joined that key's wait
+    /// queue. The caller should retry when the request is woken.
     Waits(LockWait),
 }
 
@@ -152,14 +156,14 @@ impl Executor {
         &self.memory
     }
 
-    /// Acquires the latch for a user key. This waits for any in-flight command on the key and
-    /// blocks new ones.
+    /// Acquires the latch for a user key. Waits for any in-flight command on the key. New commands
+    /// on the key are blocked until the returned guard is dropped.
     pub(super) async fn latch(&self, key: Bytes) -> Latched {
         self.latches.acquire(vec![key]).await
     }
 
-    /// Acquires the exclusive permit to persist a timestamp. It uses the empty key, which cannot
-    /// collide with a region's permit.
+    /// Acquires the exclusive permit to persist a timestamp. The permit is stored under the empty
+    /// key, so it cannot collide with the per-region permits, which are keyed by region ID.
     pub(super) async fn acquire_record_permit(&self) -> Latched {
         self.permits.acquire(vec![Bytes::new()]).await
     }
@@ -209,13 +213,13 @@ impl Storage {
             error => LockAttempt::Done(Err(error)),
         };
         match self.evaluate_and_write(ctx, command, enqueue).await? {
-            Ok(answer) => Ok(LockAttempt::Done(Ok(answer))),
+            Ok(response) => Ok(LockAttempt::Done(Ok(response))),
             Err(attempt) => Ok(attempt),
         }
     }
 
-    /// Wakes the next waiter for the lock on a user key, after the previous waiter did not take the
-    /// lock.
+    /// Wakes the next request that is waiting for the lock on a user key. Called when the
+    /// previously woken request did not take the lock.
     pub(super) fn wake_next(&self, key: &Bytes) {
         self.inner().executor().waits.wake_next(key);
     }
@@ -226,8 +230,8 @@ impl Storage {
     }
 
     /// Evaluates a command, proposes its changes and waits for them to be applied. Key errors are
-    /// passed to `on_key_error`. For an error from the evaluation, the latches are still held
-    /// during that call.
+    /// passed to `on_key_error`. If the evaluation itself returned the key error, `on_key_error`
+    /// runs with the latches still held.
     async fn evaluate_and_write<C: TxnCommand, E>(
         &self,
         ctx: &RequestContext,
@@ -266,7 +270,7 @@ impl Storage {
         }
         let gc_safe_point = command.gc_safe_point();
         let mut attempts = 0;
-        let (term, Outcome { changes, response: answer }) = loop {
+        let (term, Outcome { changes, response }) = loop {
             attempts += 1;
             if ATTEMPTS_MAX < attempts {
                 return Err(RegionError::NotLeader { region: region.id, leader: None }.into());
@@ -281,8 +285,8 @@ impl Storage {
             let Some(LeaderSnapshot { snapshot, term, has_lease }) =
                 inner.leader_snapshot(&region)?
             else {
-                // The leader has not applied an entry in its term yet. A read index request waits
-                // for that.
+                // The leader has not yet applied an entry from its own term. A read index request
+                // waits until it has.
                 self.view_by_index(ctx).await?;
                 continue;
             };
@@ -297,9 +301,9 @@ impl Storage {
             let result = command.run(&*snapshot, &executor.memory);
             let writes = matches!(&result, Ok(outcome) if !outcome.changes.is_empty());
             if !writes && !has_lease {
-                // A proposal from a stale term is rejected, which protects writes. A response
-                // without a proposal has no such protection, so confirm that this peer is still the
-                // leader.
+                // Writes need no lease, because a proposal from a stale term is rejected. This
+                // command proposes nothing, so use a read index to confirm that this peer is still
+                // the leader.
                 self.view_by_index(ctx).await?;
                 if inner.leader_term(region.id) != Some(term) {
                     continue;
@@ -311,7 +315,7 @@ impl Storage {
                 Err(error) => return Err(self.txn_error(error)),
             }
         };
-        let keys = C::published(&answer).to_vec();
+        let keys = C::published(&response).to_vec();
         let published = Published { memory: Arc::clone(&executor.memory), keys };
         let unlocks = Unlocks::of(&changes, &executor.waits);
         let guards = CommandGuards {
@@ -329,15 +333,15 @@ impl Storage {
             };
             inner.propose_evaluated(Routed::new(region, command, is_urgent), term, guards).await?;
         }
-        Ok(Ok(answer))
+        Ok(Ok(response))
     }
 
-    /// Raises `max_ts` to `version`, so that only transactions that are already committing can
-    /// still commit at or below it.
+    /// Raises `max_ts` to `version`. Afterwards, a transaction can commit at or below `version`
+    /// only if it has already started to commit.
     ///
     /// # Errors
     ///
-    /// Returns an inner key error if an in-flight lock in `range` may still commit at or below
+    /// Returns an inner key error if an in-memory lock in `range` may still commit at or below
     /// `version`, or if the TSO has not allocated `version` yet. Returns an outer error if the
     /// scheduler is unavailable and `version` cannot be validated.
     pub async fn txn_raise_max_ts(
@@ -355,8 +359,8 @@ impl Storage {
         Ok(memory.check_no_lock(range, version))
     }
 
-    /// Raises `max_ts` above all reads that earlier leaders of the region have served. Otherwise an
-    /// async commit or 1PC transaction could choose a commit timestamp below one of those reads.
+    /// Raises `max_ts` above all reads that earlier leaders of the region have served. Without this
+    /// sync, an async commit or 1PC transaction could choose a commit timestamp below such a read.
     async fn sync_max_ts(&self, region: &Region) -> Result<()> {
         let executor = self.inner().executor();
         let Some(term) = self.inner().leader_term(region.id) else { return Ok(()) };
@@ -395,8 +399,8 @@ impl Storage {
     }
 }
 
-/// Returns a region's range in user keys. A boundary that is not a memcomparable key is treated as
-/// unbounded, since such a region holds no transactional keys.
+/// Returns a region's range in user keys. A boundary that is not in memcomparable encoding is
+/// treated as unbounded, because a region with such a boundary holds no transactional keys.
 pub fn user_range(region: &Region) -> KeyRange {
     let decode = |bound: &Bytes| key::decode_exact(bound).map(Bytes::from).unwrap_or_default();
     KeyRange { start: decode(&region.range.start), end: decode(&region.range.end) }

@@ -10,8 +10,9 @@ use super::{Storage, View};
 use crate::{Error, Result, regions, txn_only::TxnOnly};
 
 impl Storage {
-    /// Calls `inspect` with a current snapshot of a region that this store leads. It runs on the
-    /// calling thread, so long scans should be split into batches.
+    /// Calls `inspect` with a linearizable snapshot of the request's region, which this store must
+    /// lead. The closure runs on the calling thread, so callers should split long scans into
+    /// batches.
     ///
     /// # Errors
     ///
@@ -26,8 +27,8 @@ impl Storage {
             .map_err(|error| self.txn_error(error))
     }
 
-    /// Like [`txn_inspect`](Storage::txn_inspect), but uses an existing `view`. It is synchronous,
-    /// so a long scan can run on a blocking thread.
+    /// Like [`txn_inspect`](Storage::txn_inspect), but uses an existing `view`. This method is
+    /// synchronous, so callers can run a long scan on a blocking thread.
     ///
     /// # Errors
     ///
@@ -66,7 +67,8 @@ impl Storage {
     ///
     /// # Errors
     ///
-    /// Returns `KeyNotInRegion` if it is not, or the same routing errors as a raw write.
+    /// Returns `KeyNotInRegion` if the range extends outside the region. Also returns the same
+    /// routing errors as a raw write.
     pub fn check_txn_range(&self, ctx: &RequestContext, range: &KeyRange) -> Result<()> {
         let checks = self.inner().checks();
         self.inner().check_txn_read(ctx, &[])?;

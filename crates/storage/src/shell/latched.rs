@@ -21,13 +21,13 @@ pub(super) struct LatchTable(Arc<Mutex<Table>>);
 struct Table {
     latches: Latches,
     last_id: u64,
-    /// The commands that are waiting for latches, including those that were notified but not yet
-    /// polled.
+    /// The commands that are waiting for latches. A notified command stays in the list until its
+    /// future is polled.
     wait_list: WaitList,
 }
 
-/// A guard for latches that are held or queued for. They are released when the last clone is
-/// dropped.
+/// A guard for a command's latches. Dropping the last clone releases the latches, or cancels the
+/// wait if they have not been acquired yet.
 #[derive(Clone)]
 pub(super) struct Latched(
     #[expect(dead_code, reason = "only held for its Drop impl")] Arc<LatchGuard>,
@@ -101,7 +101,7 @@ mod tests {
         };
         let mut second = pin!(table.acquire(keys(&["b", "c"])));
         assert!(second.as_mut().poll(&mut cx).is_pending());
-        // An in-flight proposal holds the latches in addition to its caller.
+        // An in-flight proposal holds a clone of its caller's guard.
         let proposed = first.clone();
         drop(first);
         assert!(second.as_mut().poll(&mut cx).is_pending());

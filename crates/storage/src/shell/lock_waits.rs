@@ -23,7 +23,8 @@ struct Table {
     wait_list: WaitList,
 }
 
-/// A request's entry in the wait queue of a lock. Dropping it leaves the queue.
+/// A request's entry in the wait queue of a lock. Dropping the entry removes the request from the
+/// queue.
 pub(super) struct LockWait {
     /// The lock that blocks the request.
     pub(super) locked: Box<LockInfo>,
@@ -32,17 +33,17 @@ pub(super) struct LockWait {
 }
 
 impl LockWait {
-    /// Waits until this request is woken because the lock may have been released. The caller should
-    /// retry the request. If it does not take the lock, it must wake the next waiter with
-    /// [`Storage::wake_next`](super::Storage::wake_next).
+    /// Waits until this request is woken, which means that the lock may have been released. The
+    /// caller should then retry the request. If the retry does not take the lock, the caller must
+    /// wake the next waiter with [`Storage::wake_next`](super::Storage::wake_next).
     pub(super) async fn notified(&mut self) {
         poll_fn(|cx| self.table.table().wait_list.poll(self.id, cx)).await;
     }
 }
 
 impl WaitTable {
-    /// Queues a request of transaction `start_ts`. The caller must still hold its latches, so that
-    /// it cannot miss the lock's release.
+    /// Queues a request of transaction `start_ts`. The caller must still hold the request's
+    /// latches, so that the lock cannot be released before the request is queued.
     pub(super) fn wait(&self, locked: Box<LockInfo>, start_ts: TimeStamp) -> LockWait {
         let mut table = self.table();
         table.last_id += 1;
@@ -85,7 +86,7 @@ impl Drop for LockWait {
             table.waits.leave(self.id);
             table.wait_list.remove(self.id)
         };
-        // This waiter will not use its wakeup, so pass it on.
+        // This waiter was woken but will not retry, so wake the next waiter instead.
         if was_notified {
             self.table.wake_next(&self.locked.key);
         }

@@ -23,14 +23,14 @@ use crate::{Error, PinKeyModeFuture, Result, Swapped, command::CommandResult, ra
 /// A proposed write. Await it on any runtime, or block on it with [`wait`](Proposal::wait).
 ///
 /// By the time a proposal is returned, its command is already queued for its region, behind all
-/// earlier commands. The exception is the first writes to a v1 cluster. They are only proposed once
-/// the key mode has been pinned and the proposal is polled. Dropping a proposal does not cancel its
-/// command.
+/// earlier commands. The first writes to an API v1 cluster are an exception: such a write is queued
+/// only when its proposal is polled after the key mode has been pinned. Dropping a proposal does
+/// not cancel a queued command.
 ///
 /// # Errors
 ///
 /// Resolves to [`RegionError::Undetermined`] if the write may or may not have been applied. Any
-/// other error means that it was not applied.
+/// other error means that the write was not applied.
 #[must_use = "the result reports whether the write was applied"]
 pub struct Proposal<T> {
     state: State,
@@ -54,8 +54,8 @@ struct PendingPin {
     command: Option<Routed>,
 }
 
-/// A type that a command's result converts to. Implemented for the return types of
-/// [`crate::Storage`]'s writes.
+/// Marks the types that a [`Proposal`] can resolve to, which are the result types of the write
+/// methods of [`crate::Storage`].
 pub trait FromCommandResult: sealed::Sealed + Sized {}
 
 impl<T: sealed::Sealed> FromCommandResult for T {}
@@ -178,8 +178,8 @@ pub(super) struct Ticket {
 }
 
 impl Ticket {
-    /// Stores the result and returns the caller's waker. This allows completing many tickets before
-    /// waking any callers.
+    /// Stores the result and returns the caller's waker without waking it. The store can then
+    /// complete a whole batch of tickets before it wakes any caller.
     pub(super) fn complete(mut self, result: Result<CommandResult>) -> Option<Waker> {
         self.slot.take().and_then(|slot| slot.put(result))
     }

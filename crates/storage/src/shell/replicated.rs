@@ -69,9 +69,9 @@ impl fmt::Debug for Replication {
     }
 }
 
-/// A handle to the raftstore of a [`Storage`](super::Storage). It delivers messages from other
-/// stores and operator steps from the scheduler. Clones refer to the same store, and no method
-/// blocks.
+/// A handle to the raftstore of a [`Storage`](super::Storage). It delivers Raft messages from other
+/// stores and operator steps from the scheduler to the raftstore. Clones refer to the same store.
+/// None of the methods block.
 #[derive(Clone, Debug)]
 pub struct RaftHandle(pub(super) StoreHandle<CommandResult, Ticket>);
 
@@ -88,19 +88,20 @@ impl RaftHandle {
     }
 
     /// Transfers all leaders away from this store before it shuts down. The stores in `stopping`
-    /// are also shutting down and are not chosen as transferees. [`Events::handed_over`] is called
-    /// on completion.
+    /// are also shutting down and are not chosen as transferees. [`Events::leaders_drained`] is
+    /// called on completion.
     pub fn transfer_leaders(&self, stopping: Vec<StoreId>) {
         self.0.drain_leaders(stopping);
     }
 
-    /// Delivers the region that was fetched from the scheduler for [`Events::fetch_region`].
+    /// Delivers a region that was fetched from the scheduler in response to
+    /// [`Events::fetch_region`].
     pub fn region_fetched(&self, region: Region) {
         self.0.region_fetched(region);
     }
 
-    /// Delivers the lock scan result for [`Events::locks_scanned`]. The resolved timestamp may
-    /// advance to `ts`, except in regions that overlap the ranges in `held`.
+    /// Delivers the result of the lock scan that [`Events::scan_locks`] requested. Resolved
+    /// timestamps may advance to `ts`, except in regions that overlap a range in `locked`.
     pub(super) fn locks_scanned(
         &self,
         since: u64,
@@ -145,7 +146,7 @@ pub(super) struct Replicated {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) key_mode: Arc<KeyModeCell>,
     log: RaftLog,
-    /// Whether a scheduler also persists the key mode.
+    /// Whether the store has a scheduler, which keeps the authoritative copy of the key mode.
     has_pinner: bool,
     /// The number of commands proposed.
     commands: AtomicU64,
@@ -158,8 +159,8 @@ impl fmt::Debug for Replicated {
 }
 
 /// Returns the key encoding that split keys must respect. Raw keys can be split anywhere, but all
-/// MVCC versions of a key must stay in one region. A new leader may not know the key mode yet, and
-/// then assumes transactional data.
+/// MVCC versions of a key must stay in one region. If the key mode is not known yet, as can happen
+/// on a new leader, assumes transactional data.
 fn key_form(api: ApiMode, held: Option<KeyMode>) -> KeyEncoding {
     match (api, held) {
         (ApiMode::V1, Some(KeyMode::Raw)) | (ApiMode::V1Ttl, _) => KeyEncoding::Raw,
@@ -202,9 +203,9 @@ impl Replicated {
         };
         let key_mode = Arc::new(key_mode);
         let mode = Arc::clone(&key_mode);
-        let key_form = Arc::new(move || key_form(api, mode.get()));
+        let key_encoding = Arc::new(move || key_form(api, mode.get()));
         let shell = StoreShell::start(
-            shell::Options { config, tick, key_encoding: key_form, disk_space },
+            shell::Options { config, tick, key_encoding, disk_space },
             parts,
         )
         .map_err(|error| Error::Engine(to_engine(&error)))?;
@@ -228,8 +229,8 @@ impl Replicated {
         Replicated { engine, handle, shell, clock, key_mode, log, has_pinner, commands }
     }
 
-    /// Proposes a command to the region that it was checked against. If `term` is set, the command
-    /// was evaluated against the state in that term and is rejected in any other.
+    /// Proposes a command to its region. For a transactional command, `term` is the leader term in
+    /// which the command was evaluated. The proposal is rejected if the term has changed since.
     pub(super) fn propose(&self, routed: &Routed, term: Option<u64>, ticket: Ticket) {
         let Routed { region, command, is_urgent } = routed;
         let keys = command.key_bounds().unwrap_or_else(|| {
@@ -243,8 +244,9 @@ impl Replicated {
         self.handle.0.request(region.id, region.epoch, kind, ticket);
     }
 
-    /// Persists the pinned key mode, unless that was already done. The write is only fsynced if
-    /// there is no scheduler. Otherwise a lost record can be fetched again.
+    /// Persists the pinned key mode, unless it is already persisted. The write is fsynced only if
+    /// the store has no scheduler. A store that has a scheduler can fetch the key mode again after
+    /// a crash.
     pub(super) fn record_key_mode(&self, mode: KeyMode) -> engine::Result<()> {
         if self.key_mode.is_recorded() {
             return Ok(());
@@ -305,8 +307,8 @@ impl Replicated {
         self.engine.snapshot()
     }
 
-    /// Takes the snapshot for a read that was granted in `term`. Also returns the region as of that
-    /// snapshot.
+    /// Takes the snapshot for a read whose read index was granted in `term`. Also returns the
+    /// region's state in that snapshot.
     pub(super) fn granted_snapshot(
         &self,
         region: &Region,
@@ -317,8 +319,8 @@ impl Replicated {
         let before = replica();
         let snapshot = self.engine.snapshot()?;
         match check_read(&*snapshot, region.id, region.epoch.version, term) {
-            // A Raft snapshot is being installed, so the engine may hold partial data for the
-            // region.
+            // A Raft snapshot installation overlapped with the engine snapshot, so the region's
+            // data may be incomplete.
             Ok(_) if before.is_none() || before != replica() => {
                 let leader = views.find(region.id).and_then(|view| view.leader);
                 Err(RegionError::NotLeader { region: region.id, leader }.into())
@@ -353,7 +355,7 @@ impl Replicated {
         Ok(slot)
     }
 
-    /// Returns the error to respond with if the store has stopped after a failure.
+    /// Returns the error that requests should fail with, if the store has stopped after a failure.
     pub(super) fn stopped(&self) -> Option<engine::Error> {
         let cause = Arc::new(to_engine(self.handle.0.failure()?));
         Some(engine::Error::Poisoned { cause })

@@ -25,8 +25,8 @@ impl Commits for Transactions {
 }
 
 impl Storage {
-    /// Returns the key mode that this store is limited to. Returns `None` if it holds both kinds of
-    /// data, or if the mode is not pinned yet.
+    /// Returns the key mode if this store holds only raw data or only transactional data. Returns
+    /// `None` if the store holds both kinds of data, or if the mode is not pinned yet.
     fn exclusive_key_mode(&self) -> Option<KeyMode> {
         match self.ident().api {
             ApiMode::V1 => self.key_mode(),
@@ -43,8 +43,8 @@ impl Storage {
     /// Fetches a TSO timestamp for [`resolve`](Storage::resolve). Returns `None` if the scheduler
     /// is unavailable.
     ///
-    /// As in TiKV, the resolved timestamp advances regardless of the kind of data, because clients
-    /// interpret 0 as unknown.
+    /// As in TiKV, the resolved timestamp advances even on a store that holds only raw data,
+    /// because clients interpret a resolved timestamp of 0 as unknown.
     pub async fn ts_to_resolve(&self) -> Option<TimeStamp> {
         let timestamps = self.inner().executor().timestamps.as_ref()?;
         let ts = timestamps.timestamp().await.ok()?;
@@ -52,10 +52,10 @@ impl Storage {
         Some(ts)
     }
 
-    /// Finds the regions led by this store in which a transaction may still commit at or below
-    /// `ts`, and reports them to the raftstore. `since` is the tick at which the raftstore
-    /// requested the scan, and `ts` must have been fetched after that request. Scans all locks in
-    /// these regions on the calling thread.
+    /// Scans the regions that this store leads for transactions that may still commit at or below
+    /// `ts`, and reports the affected key ranges to the raftstore. `since` is the tick at which the
+    /// raftstore requested the scan, and `ts` must have been fetched after that request. The scan
+    /// reads all locks in those regions on the calling thread.
     ///
     /// # Errors
     ///
@@ -66,10 +66,11 @@ impl Storage {
         memory.raise_max_ts(ts);
         let in_flight = memory.pending_locks(&KeyRange::all(), ts);
         let snapshot = replicated.snapshot()?;
-        // Check the key mode after taking the snapshot, because the first write may pin it at any
-        // time.
+        // Check the key mode after taking the snapshot, because the cluster's first write can pin
+        // the mode at any time.
         if self.exclusive_key_mode() == Some(KeyMode::Raw) {
-            // No transaction can ever commit here, and the lock column family may hold raw values.
+            // A raw-only store has no transactions. Skip the scan, because its `lock` column family
+            // may hold raw values.
             replicated.handle.locks_scanned(since, ts, Vec::new());
             return Ok(());
         }
@@ -85,8 +86,8 @@ impl Storage {
     }
 
     /// Returns the lowest resolved timestamp of the local regions that overlap the stored key range
-    /// `range`, or zero if it is unknown. This store has applied all commits up to that timestamp
-    /// in those regions.
+    /// `range`, or zero if it is unknown. In those regions, this store has applied all commits at
+    /// or below the returned timestamp.
     pub fn resolved_ts(&self, range: &KeyRange) -> TimeStamp {
         self.raft().views().resolved_ts(range)
     }

@@ -6,8 +6,9 @@ use super::Storage;
 use crate::{Result, seen};
 
 impl Storage {
-    /// Returns this store's ID and timestamp high-water marks, for a scheduler that has lost its
-    /// state. Scans all region states and unapplied log entries on the calling thread.
+    /// Returns the highest IDs and timestamps that this store has seen. A scheduler that has lost
+    /// its state needs them to recover. Scans all region states and unapplied log entries on the
+    /// calling thread.
     ///
     /// # Errors
     ///
@@ -17,8 +18,8 @@ impl Storage {
         let on_disk = seen::seen_on_disk(replicated.engine(), replicated.log())?;
         let latest = executor.ts_limit.latest().max(executor.memory().max_ts());
         Ok(Seen {
-            // Clients may have sent higher timestamps, but those are not known to come from the
-            // TSO.
+            // Report only timestamps that came directly from the TSO. Requests may have carried
+            // higher timestamps, but the store cannot tell whether the TSO allocated them.
             timestamp: on_disk.timestamp.max(executor.ts_limit.last_tso()),
             timestamp_bound: executor.seen_before.max(latest),
             key_mode: on_disk.key_mode.or(self.key_mode()),
@@ -26,13 +27,14 @@ impl Storage {
         })
     }
 
-    /// Durably records that the TSO has allocated `ts`. If the store crashes and the scheduler
-    /// loses its state, this keeps new transactions from committing below reads that were already
-    /// served.
+    /// Persists `ts`, a timestamp that the TSO has allocated. If the store crashes and the
+    /// scheduler loses its state, the persisted timestamp keeps new transactions from committing
+    /// below reads that were already served.
     ///
-    /// Call this every [`RECORD_INTERVAL`](crate::RECORD_INTERVAL) with the result of
-    /// [`ts_to_resolve`](Storage::ts_to_resolve), once the cluster has reached feature level
-    /// [`Seen::RECORDED_SINCE`]. It fsyncs the engine on the calling thread.
+    /// Once the cluster has reached feature level [`Seen::RECORDED_SINCE`], call this method every
+    /// [`PERSIST_INTERVAL`](crate::PERSIST_INTERVAL) with the result of
+    /// [`ts_to_resolve`](Storage::ts_to_resolve). The method fsyncs the engine on the calling
+    /// thread.
     ///
     /// # Errors
     ///

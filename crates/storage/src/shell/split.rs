@@ -7,13 +7,13 @@ use super::{Proposal, Storage, proposal::Slot};
 use crate::{Result, regions};
 
 impl Storage {
-    /// Validates a split request. Returns the region and the split keys, which are sorted and
-    /// deduplicated and exclude the region's start key. `keys` must be in stored encoding.
+    /// Validates a split request, whose `keys` must be in stored encoding. Returns the region and
+    /// the sorted, deduplicated split keys. A key that equals the region's start key is dropped.
     ///
     /// # Errors
     ///
-    /// Returns `KeyNotInRegion` if a key is outside the region, or the same routing errors as a raw
-    /// write.
+    /// Returns `KeyNotInRegion` if a key is outside the region. Also returns the same routing
+    /// errors as a raw write.
     pub fn check_split(
         &self,
         ctx: &RequestContext,

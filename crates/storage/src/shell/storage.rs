@@ -36,11 +36,11 @@ use crate::{
 #[derive(Default)]
 pub struct StorageOptions {
     /// Pins the key mode before the first write in API mode v1. If `None`, there is no scheduler
-    /// and the store decides on its own.
+    /// and the store pins the mode locally.
     pub key_mode_pinner: Option<Arc<dyn KeyModePinner>>,
-    /// The TSO. It is used to validate request timestamps, and to sync `max_ts` before the first
-    /// async commit in each leader term. `None` is only valid if no other store has ever led a
-    /// region.
+    /// The TSO. The store uses it to validate request timestamps, and to sync `max_ts` before the
+    /// first async commit in each leader term. May be `None` only if no other store has ever led
+    /// one of this store's regions.
     pub timestamps: Option<Arc<dyn TimestampOracle>>,
 }
 
@@ -176,8 +176,8 @@ impl Storage {
         self.inner.replicated.key_mode.get()
     }
 
-    /// Caches the key mode that the scheduler reported. A store that has not served a write would
-    /// not know it otherwise.
+    /// Caches the key mode that the scheduler reported. This is how a store that has not served a
+    /// write learns the mode.
     pub fn set_key_mode(&self, held: KeyMode) {
         self.inner.replicated.key_mode.get_or_set(held);
     }
@@ -187,8 +187,8 @@ impl Storage {
         &self.inner.replicated.handle
     }
 
-    /// Returns a view of the current data. It includes all acknowledged writes and no writes that
-    /// are not yet durable. This is cheap and does no disk I/O.
+    /// Returns a view of the current data. The view includes all acknowledged writes, and never
+    /// includes a write that is not yet durable. Taking a view is cheap and does no disk I/O.
     ///
     /// # Errors
     ///
@@ -198,16 +198,17 @@ impl Storage {
         if let Some(stopped) = replicated.stopped() {
             return Err(stopped.into());
         }
-        // The order matters: capture the lease check time before the snapshot, and read the wall
-        // clock and run all checks after it.
+        // The order matters. The read stamp for the lease check must be taken before the snapshot.
+        // The wall clock reading and all region checks must come after the snapshot.
         let moment = replicated.handle.views().read_stamp();
         let snapshot = replicated.snapshot()?;
         let now_ms = self.inner.now_ms();
         Ok(View::new(self.inner.clone(), snapshot, Access::Leases(moment), now_ms))
     }
 
-    /// Returns a view of one region after a read index request to its leader. Use it for reads that
-    /// failed with [`Error::LeaseExpired`], and for follower reads (`ctx.takes_followers()`).
+    /// Requests a read index from the region's leader, and then returns a view of that region. Use
+    /// this method for reads that failed with [`Error::LeaseExpired`], and for follower reads
+    /// (`ctx.allows_follower_read()`).
     ///
     /// # Errors
     ///
@@ -216,8 +217,8 @@ impl Storage {
         self.view_of_replica(ctx, None).await
     }
 
-    /// Like [`view_by_index`](Storage::view_by_index). If `ts` is set, the leader also ensures that
-    /// no new commit happens at or below it.
+    /// Like [`view_by_index`](Storage::view_by_index). If `ts` is set, the leader also raises its
+    /// `max_ts`, so that no new transaction commits at or below `ts`.
     pub(super) async fn view_of_replica(
         &self,
         ctx: &RequestContext,
@@ -250,8 +251,8 @@ impl Storage {
         self.inner.replicated.statistics()
     }
 
-    /// Rejects new requests, completes pending ones and joins the store's threads. This blocks, and
-    /// is idempotent.
+    /// Rejects new requests, completes the pending requests and joins the store's threads. Blocks
+    /// until the threads have exited. The call is idempotent.
     pub fn shutdown(&self) {
         self.inner.replicated.close();
     }
@@ -270,7 +271,7 @@ impl Storage {
     }
 
     /// Atomically sets several keys in one region. If a key appears twice, the last value wins.
-    /// `ttls` must be empty, or hold one TTL for all pairs, or one per pair.
+    /// `ttls` is either empty, a single TTL for all pairs, or one TTL per pair.
     pub fn raw_batch_put(
         &self,
         ctx: &RequestContext,
@@ -326,8 +327,8 @@ impl Storage {
         self.write(|checks| checks.delete_range(ctx, cf, &start, &end))
     }
 
-    /// Sets `key` to `new` if its current value is `expected`. A `new` of `None` deletes the key,
-    /// and an `expected` of `None` requires that the key does not exist.
+    /// Sets `key` to `new` if its current value is `expected`. If `new` is `None`, the key is
+    /// deleted. If `expected` is `None`, the key must not exist.
     ///
     /// The comparison happens at apply time, in log order, so it is linearizable with all other
     /// writes.
@@ -359,9 +360,9 @@ impl Storage {
         }
     }
 
-    /// Examines up to `keys_max` keys, resuming where the previous call stopped, and deletes the
-    /// expired ones. It is meant to be called periodically. It scans on the calling thread and
-    /// waits for one write per region. Does nothing in API mode v1.
+    /// Examines up to `keys_max` keys and deletes those that have expired. Call this method
+    /// periodically; each call resumes where the previous call stopped. It scans on the calling
+    /// thread and waits for one write per region. Does nothing in API mode v1.
     pub async fn sweep_expired(&self, keys_max: usize) -> Result<Sweep> {
         if !self.inner.ident.api.has_ttl() {
             return Ok(Sweep { finished: true, ..Sweep::default() });
@@ -371,8 +372,8 @@ impl Storage {
         Ok(sweep)
     }
 
-    /// Continues the sweep in the next region that this store leads. Returns whether it reached the
-    /// end of that region.
+    /// Continues the sweep in the next region that this store leads. Returns whether the sweep
+    /// reached the end of that region.
     async fn sweep_region(&self, keys_max: usize, sweep: &mut Sweep) -> Result<bool> {
         let inner = &self.inner;
         let now_ms = inner.now_ms();
@@ -401,8 +402,8 @@ impl Storage {
             let command = Command::RemoveExpired { now_ms, keys: found.expired };
             match inner.propose::<u64>(Routed::new(region, command, true)).await {
                 Ok(removed) => sweep.removed += removed,
-                // The region has changed or its leader has moved. Its current leader will sweep it
-                // later.
+                // The region has changed or its leader has moved. The region's current leader will
+                // delete the expired keys later.
                 Err(Error::Region(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -498,7 +499,7 @@ impl Inner {
         self.replicated.handle.views().find(region).and_then(|view| view.leader_term)
     }
 
-    /// Pins a v1 cluster's key mode to `wanted`, and fails if the other mode is already pinned.
+    /// Pins a v1 cluster's key mode to `requested`, and fails if the other mode is already pinned.
     /// Does nothing in other API modes.
     pub(super) async fn pin_key_mode(&self, wanted: KeyMode) -> Result<()> {
         if self.ident.api != ApiMode::V1 {
@@ -536,8 +537,8 @@ impl Inner {
         &self.executor
     }
 
-    /// Returns the wall clock time in Unix milliseconds, or 0 in API modes without TTLs, which do
-    /// not need it.
+    /// Returns the wall clock time in Unix milliseconds. In API modes without TTLs, returns 0
+    /// without reading the clock.
     fn now_ms(&self) -> u64 {
         if self.ident.api.has_ttl() { self.replicated.clock.wall_ms() } else { 0 }
     }
@@ -562,7 +563,7 @@ impl fmt::Debug for Inner {
     }
 }
 
-/// Loads the store's identity and recorded key mode, and raises `safe_point` to the persisted GC
+/// Loads the store's identity and persisted key mode, and raises `safe_point` to the persisted GC
 /// safe point.
 fn load_identity(engine: &dyn Engine, safe_point: &SafePoint) -> Result<(StoreIdent, KeyModeCell)> {
     let Some(Identity { ident, key_mode, .. }) = identity::load(engine)? else {

@@ -1,9 +1,10 @@
 //! Rejects timestamps that the TSO cannot have allocated yet.
 //!
 //! `max_ts` never decreases, and async commit and 1PC transactions commit above it. A single read
-//! far in the future would therefore push all their commit timestamps into the future permanently.
-//! To prevent this, the store tracks an upper limit on the timestamps that the TSO may have
-//! allocated. When a request exceeds the limit, the store fetches a new timestamp and checks again.
+//! far in the future would therefore permanently push the commit timestamps of those transactions
+//! into the future. To prevent this, the store tracks an upper limit on the timestamps that the TSO
+//! may have allocated. When a request's timestamp exceeds the limit, the store fetches a new TSO
+//! timestamp and checks again.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -26,31 +27,34 @@ pub(super) struct TsLimit {
     latest: AtomicU64,
     /// The time of the last TSO response, in milliseconds on the monotonic clock.
     last_tso_ms: AtomicU64,
-    /// The persisted upper bound on seen timestamps, which the store would report after a crash. It
-    /// is zero if no timestamp was ever persisted.
+    /// The upper bound on seen timestamps that the store would report after a crash. It is derived
+    /// from the last persisted timestamp, and is zero if no timestamp was ever persisted.
     covered: AtomicU64,
 }
 
 impl TsLimit {
-    /// Creates a limit with the persisted upper bound `covered`.
+    /// Creates a limit. `persisted_bound` is the bound derived from the last persisted timestamp.
     pub(super) fn new(covered: TimeStamp) -> TsLimit {
         TsLimit { covered: AtomicU64::new(covered.0), ..TsLimit::default() }
     }
 
-    /// Raises the persisted upper bound after a new timestamp was recorded.
+    /// Raises the upper bound that the store would report after a crash. Called after the store has
+    /// persisted a new timestamp.
     pub(super) fn cover(&self, covered: TimeStamp) {
         self.covered.fetch_max(covered.0, Ordering::Relaxed);
     }
 
-    /// Returns whether `now` is near or above the persisted upper bound, which happens when a clock
-    /// jumps forward. A crash could then lose timestamps above the bound.
+    /// Returns whether the TSO timestamp `now` is near or above the persisted bound, which happens
+    /// when the scheduler's clock jumps forward. In that case `now` must be persisted, or the store
+    /// could report too low a bound after a crash.
     fn needs_persisting(&self, now: TimeStamp) -> bool {
         let covered = self.covered.load(Ordering::Relaxed);
         covered != 0 && covered < now.0.saturating_add(AHEAD / 2)
     }
 
-    /// Records that the TSO has allocated `now`, and raises the limit slightly above it to admit
-    /// upcoming timestamps. Returns the new limit.
+    /// Updates the limit from `now`, a timestamp just received from the TSO. The limit is set
+    /// slightly above `now`, to admit the timestamps that the TSO will allocate next. Returns the
+    /// new limit.
     fn observe(&self, now: TimeStamp, clock: &dyn Clock) -> TimeStamp {
         self.last_tso_ms.store(millis(clock.monotonic()), Ordering::Relaxed);
         let limit = ahead_of(now);
@@ -70,14 +74,15 @@ impl TsLimit {
         TimeStamp(self.limit.load(Ordering::Relaxed).saturating_sub(AHEAD))
     }
 
-    /// Estimates the current TSO timestamp without contacting the scheduler. It also considers the
-    /// wall clock, which may have jumped since the last TSO response.
+    /// Estimates the current TSO timestamp without contacting the scheduler. The estimate is never
+    /// below the wall clock, which may have jumped forward since the last TSO response.
     fn estimate(&self, clock: &dyn Clock) -> TimeStamp {
         let by_clock = TimeStamp::compose(clock.wall_ms(), 0);
         by_clock.max(self.extrapolated(clock))
     }
 
-    /// Returns the last TSO timestamp plus the time elapsed since then, or zero if there is none.
+    /// Returns the last TSO timestamp plus the time elapsed since it was received. Returns zero
+    /// before the first TSO response.
     fn extrapolated(&self, clock: &dyn Clock) -> TimeStamp {
         let last_tso_ms = self.last_tso_ms.load(Ordering::Relaxed);
         let passed = millis(clock.monotonic()).saturating_sub(last_tso_ms);
@@ -101,8 +106,9 @@ impl TsLimit {
 }
 
 impl Storage {
-    /// Records that the TSO has allocated `now`, and returns the new limit. If the persisted bound
-    /// does not cover `now`, it is persisted before any read or commit can use it.
+    /// Updates the limit from `now`, a timestamp just received from the TSO, and returns the new
+    /// limit. If `now` is near or above the persisted bound, first persists `now`, so that it is
+    /// durable before any read or commit can use it.
     ///
     /// # Errors
     ///
@@ -111,8 +117,8 @@ impl Storage {
         let executor = self.inner().executor();
         let limit = &executor.ts_limit;
         if limit.needs_persisting(now) {
-            // Only the first caller persists the timestamp. Concurrent callers wait for it and
-            // check again.
+            // Only the first caller persists the timestamp. Concurrent callers wait for the permit
+            // and then check again.
             let _permit = executor.acquire_record_permit().await;
             if limit.needs_persisting(now) {
                 runtime::offload::enter_heavy().await;
@@ -122,10 +128,10 @@ impl Storage {
         Ok(limit.observe(now, &*self.inner().replicated().clock))
     }
 
-    /// Estimates the current time for a request with the timestamp `fetched`. A client reuses that
-    /// timestamp when it retries, so the store's own estimate is usually more accurate. If
-    /// `fetched` is far behind the estimate, the client generates its own timestamps, and `fetched`
-    /// is returned as is.
+    /// Estimates the current time on a client's clock, given the timestamp `request_ts` from its
+    /// request. Clients reuse a timestamp when they retry, so the store's estimate of the TSO time
+    /// is usually more accurate. However, if `request_ts` is more than a day behind that estimate,
+    /// the client evidently does not use the TSO, and `request_ts` is returned unchanged.
     pub(super) fn client_time(&self, fetched: TimeStamp) -> TimeStamp {
         const RETRIES_MAX: Duration = Duration::from_secs(24 * 3600);
         let now = self.inner().executor().ts_limit.extrapolated(&*self.inner().replicated().clock);
@@ -135,8 +141,8 @@ impl Storage {
         }
     }
 
-    /// Checks that the TSO may have allocated `ts`. The maximum timestamp always passes, because it
-    /// means "read the latest version" and does not raise `max_ts`.
+    /// Rejects `ts` if the TSO cannot have allocated it yet. `TimeStamp::MAX` always passes,
+    /// because it means "read the latest version" and does not raise `max_ts`.
     ///
     /// # Errors
     ///
@@ -189,7 +195,7 @@ mod tests {
         let at = |second: u64| TimeStamp::compose(1_000 * second, 0);
         assert!(
             !TsLimit::default().needs_persisting(at(9_000)),
-            "must not write the first record, which older binaries cannot read"
+            "must not trigger the first persisted timestamp, which older binaries cannot read"
         );
         let limit = TsLimit::new(seen::bound_after_crash(at(1_000)));
         assert!(!limit.needs_persisting(at(1_000 + seen::RECORD_INTERVAL.as_secs())));

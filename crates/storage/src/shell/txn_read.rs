@@ -22,8 +22,8 @@ pub enum ReadTarget<'a> {
     Ranges(&'a [KeyRange]),
 }
 
-/// The maximum number of in-memory locks that a read waits for. It returns any further lock to the
-/// client.
+/// The maximum number of in-memory locks that a read waits for. If the read is then still blocked,
+/// it returns a `Locked` error to the client.
 const MEMORY_LOCK_WAITS_MAX: u32 = 8;
 
 /// An engine snapshot and the region that it was checked against.
@@ -35,7 +35,8 @@ type RegionSnapshot = (Arc<dyn Snapshot>, Arc<Region>);
 pub struct TxnView {
     storage: Storage,
     region_snapshot: RegionSnapshot,
-    /// Whether this is a stale read, at a timestamp where no further commits can happen.
+    /// Whether this is a stale read. No transaction can still commit at or below the timestamp of a
+    /// stale read.
     is_stale_read: bool,
     is_leased: bool,
 }
@@ -55,8 +56,9 @@ impl TxnView {
         TxnView { region_snapshot, ..self.clone() }
     }
 
-    /// Calls `read` on the snapshot. `at` must be the read that the view was taken for, and is
-    /// adjusted for stale reads before it is passed on. The inner error is a key error.
+    /// Calls `read` on the snapshot. `at` must be the same [`Read`] that the view was taken for.
+    /// The closure receives a copy of `at`, which is converted to a stale read if the view is a
+    /// stale-read view. The inner error is a key error.
     ///
     /// # Errors
     ///
@@ -77,9 +79,10 @@ impl TxnView {
 }
 
 impl Storage {
-    /// Performs a transactional read at the timestamp of `at`. From this call on, only transactions
-    /// that are already committing can commit at or below that timestamp. `read` receives `at`,
-    /// adjusted for stale reads. The inner error is a key error.
+    /// Performs a transactional read at the timestamp of `at`. After this call, a transaction can
+    /// commit at or below that timestamp only if it has already started to commit. The closure
+    /// `read` receives a copy of `at`, which is converted to a stale read if the request is served
+    /// as one. The inner error is a key error.
     ///
     /// # Errors
     ///
@@ -125,7 +128,8 @@ impl Storage {
         let is_stale_read = matches!(stale, Some(Ok(_)));
         let region_snapshot = match (stale, leader) {
             (Some(Ok(region_snapshot)), _) => Ok((region_snapshot, false)),
-            // The leader can serve a stale read as a current read.
+            // The leader serves current reads. It also falls back to a current read if its resolved
+            // timestamp is too low for a stale read.
             (_, Ok(())) => self.current_snapshot(&ctx.for_leader(), target, at).await?,
             (Some(Err(safe_ts)), Err(_)) => {
                 let (region, peer) = (ctx.region_id, ctx.peer_id);
@@ -143,9 +147,9 @@ impl Storage {
     }
 
     /// Takes a newer snapshot under the leader lease, for a read that has already called
-    /// [`txn_view`](Storage::txn_view). The read gets the same results. No transaction has started
-    /// to commit at or below `version` since that call, and those that were already committing have
-    /// either left a lock or finished.
+    /// [`txn_view`](Storage::txn_view). The new snapshot is equally valid for that read. No
+    /// transaction has started to commit at or below `version` since the first call. Transactions
+    /// that were already committing have either left a lock or finished.
     ///
     /// # Errors
     ///
@@ -171,10 +175,10 @@ impl Storage {
         Ok(TxnView { storage: self.clone(), region_snapshot, is_stale_read, is_leased })
     }
 
-    /// Takes the snapshot for a current read. It contains all commits at or below the timestamp of
-    /// `at`, and the locks of transactions that may still commit there. A follower
-    /// (`ctx.replica_read`) first requests a read index. Also returns whether the snapshot was
-    /// covered by a lease.
+    /// Takes the snapshot for a current read. The snapshot contains all commits at or below the
+    /// read timestamp, and the locks of all transactions that may still commit at or below it. A
+    /// follower read (`ctx.replica_read`) first requests a read index. Also returns whether the
+    /// snapshot was taken under the leader lease.
     async fn current_snapshot(
         &self,
         ctx: &RequestContext,
@@ -191,8 +195,8 @@ impl Storage {
         };
         pause!("after a read has looked for locks under way");
         if ctx.replica_read {
-            // A read at the maximum timestamp sees whatever is committed at the read index, so the
-            // leader need not raise `max_ts`.
+            // A read at `TimeStamp::MAX` sees the latest data as of the read index, so the leader
+            // does not need to raise `max_ts`.
             let ts = Some(at.version).filter(|ts| *ts != TimeStamp::MAX);
             return Ok(Ok((self.view_of_replica(ctx, ts).await?.region(ctx)?, false)));
         }
@@ -204,9 +208,10 @@ impl Storage {
         }
     }
 
-    /// Waits for conflicting in-memory locks, whose commands are still being replicated. Such a
-    /// command completes sooner than the client could resolve its lock. Returns the latch of the
-    /// last key waited for, which blocks new commands on that key while it is held.
+    /// Waits until no in-memory lock blocks the read. The commands that own such locks are still
+    /// being replicated, so waiting for them is faster than having the client resolve the locks.
+    /// Returns the latch of the last key waited for. Holding that latch blocks new commands on the
+    /// key.
     async fn wait_for_memory_locks(
         &self,
         target: ReadTarget<'_>,
@@ -224,7 +229,7 @@ impl Storage {
             match locked {
                 Err(KeyError::Locked(lock)) if waits < MEMORY_LOCK_WAITS_MAX => {
                     // Hold only one latch at a time, to avoid a deadlock with a command that
-                    // acquires them in another order.
+                    // acquires the same latches in a different order.
                     drop(latched.take());
                     latched = Some(executor.latch(lock.key).await);
                 }

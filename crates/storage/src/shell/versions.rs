@@ -12,8 +12,8 @@ use types::{
 use super::{Storage, user_range};
 use crate::{Error, Result, covered::Covered};
 
-/// Per-step limits: the keys to collect, the records to scan, and the approximate number of changes
-/// per proposal.
+/// The limits of one GC step: the number of keys to collect, the number of records to scan, and the
+/// approximate number of changes per proposal.
 const KEYS_PER_STEP: usize = 256;
 const RECORDS_PER_STEP: usize = 4096;
 const CHANGES_PER_PROPOSAL: usize = 2048;
@@ -22,7 +22,8 @@ const CHANGES_PER_PROPOSAL: usize = 2048;
 #[derive(Clone, Debug)]
 pub struct GcPass {
     safe_point: TimeStamp,
-    /// The user key ranges that remain to be scanned, each with the API version to use for it.
+    /// The user key ranges that remain to be scanned. Each range is paired with the API version
+    /// that its keys require.
     remaining: Vec<(ApiVersion, KeyRange)>,
     /// The ranges that this pass has already collected.
     covered: Covered,
@@ -34,8 +35,9 @@ impl GcPass {
         GcPass { safe_point, remaining: txn_key_ranges(storage), covered: Covered::default() }
     }
 
-    /// Queues the regions that this store became the leader of after the pass had skipped them.
-    /// Their previous leader may not have collected them.
+    /// Queues the regions that this store now leads but that the pass has not scanned. This happens
+    /// when leadership moves here during the pass. The previous leader may not have run GC on those
+    /// regions.
     pub fn queue_new_leaders(&mut self, storage: &Storage) {
         let ranges = txn_key_ranges(storage);
         for region in storage.inner().checks().regions.led() {
@@ -63,8 +65,9 @@ impl GcPass {
     ///
     /// # Errors
     ///
-    /// Returns an error if the engine fails or the safe point is in the future. A region that has
-    /// moved or changed is not an error, and is left to its current leader.
+    /// Returns an error if the engine fails or the safe point is in the future. Region errors are
+    /// not returned: if this store no longer leads a region, the step skips it and leaves its GC to
+    /// the new leader.
     pub async fn step(&mut self, storage: &Storage) -> Result<usize> {
         let Some((api_version, range)) = self.remaining.last_mut() else { return Ok(0) };
         let Some(region) = first_led(storage, range) else {
@@ -92,8 +95,8 @@ impl GcPass {
     }
 }
 
-/// Returns the user key ranges that can hold transactional data. They are in descending order, to
-/// be popped from the end.
+/// Returns the user key ranges that can hold transactional data. The ranges are in descending
+/// order, because the pass pops them from the end of the list.
 fn txn_key_ranges(storage: &Storage) -> Vec<(ApiVersion, KeyRange)> {
     match (storage.ident().api, storage.key_mode()) {
         (ApiMode::V1, Some(KeyMode::Txn)) => vec![(ApiVersion::V1, KeyRange::all())],
@@ -107,8 +110,8 @@ fn txn_key_ranges(storage: &Storage) -> Vec<(ApiVersion, KeyRange)> {
     }
 }
 
-/// Collects one batch of keys from the start of `part`. Returns the number of keys collected and
-/// the key at which to resume.
+/// Runs GC on one batch of keys from the start of `subrange`. Returns the number of keys that had
+/// garbage, and the key at which to resume.
 async fn collect_page(
     storage: &Storage,
     ctx: &RequestContext,
@@ -141,7 +144,8 @@ async fn collect(
     Ok(())
 }
 
-/// Returns the first region that this store leads and that overlaps the user key range `range`.
+/// Returns the first region that overlaps the user key range `range`, among the regions that this
+/// store leads.
 fn first_led(storage: &Storage, range: &KeyRange) -> Option<Region> {
     let stored = txn::layout::stored_range(range);
     let mut led = storage.inner().checks().regions.led();

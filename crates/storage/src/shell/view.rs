@@ -10,20 +10,20 @@ use crate::{
     Checksum, Error, KvPair, RawBatchScan, RawPage, RawScan, Result, read::Reader, regions::Access,
 };
 
-/// The maximum number of keys that one command of a range deletion removes. The store does little
-/// else while it applies such a command.
+/// The maximum number of keys that a range deletion removes per command. The limit is needed
+/// because applying the command delays most other work on the store.
 const DELETE_CHUNK_KEYS: usize = 1024;
 
-/// The maximum number of keys to prefetch. More rows would evict each other from the CPU cache, and
-/// TiKV clients do not send larger batches.
+/// The maximum number of keys to prefetch. With more keys, the prefetched rows would evict each
+/// other from the CPU cache. TiKV clients do not send larger batches anyway.
 const PREFETCHED_MAX: usize = 128;
 
 /// A point-in-time view of the data, made of an engine snapshot and a clock reading.
 ///
 /// All reads see the same state, so a batch of point reads only needs one snapshot. Do not keep a
 /// view for longer than a request, because it prevents old data from being reclaimed. Reads block
-/// on disk I/O after a cache miss. They never pin the key mode, and keep working when the disk is
-/// full.
+/// on disk I/O after a cache miss. Reads never pin the key mode, and they keep working when the
+/// disk is full.
 #[derive(Clone, Debug)]
 pub struct View {
     inner: Arc<Inner>,
@@ -99,13 +99,13 @@ impl View {
     /// Scans one range.
     ///
     /// The scan stops at the region boundary, and the caller continues in the next region. In API
-    /// mode v2 it is confined to the raw key space.
+    /// mode v2, the scan is confined to the raw key space.
     ///
     /// # Errors
     ///
     /// Returns `KeyNotInRegion` if the scan starts outside the region. Returns
-    /// [`engine::Error::Interrupted`] if the meter denies memory for the response, since a
-    /// truncated response would be mistaken for the end of the region.
+    /// [`engine::Error::Interrupted`] if the meter denies memory for the response. The scan never
+    /// returns a partial result, because the client would mistake it for the end of the region.
     pub fn raw_scan(&self, ctx: &RequestContext, scan: &RawScan) -> Result<Vec<KvPair>> {
         self.read(|reader| reader.scan(ctx, scan))
     }
@@ -141,8 +141,8 @@ impl View {
         Ok(keys.into_iter().nth(DELETE_CHUNK_KEYS).map(|pair| pair.key))
     }
 
-    /// Returns about `bytes` worth of pairs from the start of a range, along with their expiry
-    /// times. Bounds are as for a forward [`raw_scan`](View::raw_scan).
+    /// Returns pairs from the start of a range, with their expiry times, until their total size
+    /// reaches `bytes`. Bounds are as for a forward [`raw_scan`](View::raw_scan).
     pub fn raw_page(
         &self,
         ctx: &RequestContext,

@@ -1,12 +1,13 @@
 //! Pessimistic lock requests, which wait for locks held by other transactions.
 //!
-//! When a lock is released, the oldest waiting transaction is woken and retries. It either gets the
-//! lock or a write conflict. After a conflict, its client soon retries and takes the lock, so the
-//! next waiter is only woken after a short delay. Waking all waiters at once would be wasteful, as
-//! they would just find the key locked again.
+//! When a lock is released, the oldest waiting transaction is woken and retries its request. The
+//! retry either takes the lock or fails with a write conflict. After a conflict, the client soon
+//! sends the request again and takes the lock, so the next waiter is woken only after a short
+//! delay. Waking all waiters at once would be wasteful, because most would find the key locked
+//! again.
 //!
-//! A wait also ends when the lock's TTL expires, because only the waiting client can then resolve
-//! the lock.
+//! A wait also ends when the lock's TTL expires, because the store does not resolve expired locks
+//! itself. The waiting client must do that.
 
 use std::{
     future::{Future, poll_fn},
@@ -31,8 +32,9 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// `pessimistic-txn.wake-up-delay-duration`).
 const WAKE_NEXT_AFTER: Duration = Duration::from_millis(20);
 
-/// The delay before reporting a lock that expired after the request's timestamp. client-go's clock
-/// lags by up to two seconds, and it retries without backoff until it also sees the expiry.
+/// The delay before reporting a lock that the client may not yet consider expired. client-go's
+/// clock lags by up to two seconds, and client-go retries without backoff until the lock has
+/// expired by that clock. The delay throttles those retries.
 const EXPIRY_PAUSE: Duration = Duration::from_millis(5);
 
 /// A boxed future returned by [`LockWaitEnv`].
@@ -43,7 +45,7 @@ pub trait LockWaitEnv: Send + Sync {
     /// Completes after `duration`.
     fn sleep(&self, duration: Duration) -> WaitFuture<'_, ()>;
 
-    /// Runs `then` after a delay, even if the caller has been cancelled by then.
+    /// Runs `callback` after `delay`, even if the caller is cancelled in the meantime.
     fn run_after(&self, after: Duration, then: Box<dyn FnOnce() + Send>);
 
     /// Completes with a deadlock error if transaction `start_ts` would form a wait-for cycle by
@@ -56,7 +58,7 @@ pub trait LockWaitEnv: Send + Sync {
 
     /// Completes when the TTL of the transaction that holds `locked` expires. `now` is the current
     /// time. Only the primary lock has the up-to-date TTL. An implementation that cannot query the
-    /// primary should keep the default, which never completes.
+    /// primary lock should use this default implementation, which never completes.
     fn expiry<'a>(&'a self, _locked: &'a LockInfo, _now: TimeStamp) -> WaitFuture<'a, ()> {
         Box::pin(std::future::pending())
     }
@@ -89,7 +91,7 @@ impl Storage {
             WaitTimeout::Millis(millis) => Duration::from_millis(millis).min(WAIT_MAX),
         };
         let mut timeout = env.sleep(timeout);
-        // The key that this request was last woken for.
+        // The key whose release last woke this request.
         let mut woken_key: Option<Bytes> = None;
         loop {
             let mut wait = match self.try_lock(context, &command).await {
@@ -139,13 +141,13 @@ impl Storage {
                     if command.for_update_ts.physical_ms() <= end_ms {
                         env.sleep(EXPIRY_PAUSE).await;
                     }
-                    // Leave `unchanged_ms` at zero. If it showed a short wait, client-go would not
-                    // try to resolve the lock.
+                    // Leave `unchanged_ms` at zero. client-go does not try to resolve a lock that
+                    // is reported as recently changed.
                     return Ok(Err(KeyError::Locked(locked)));
                 }
                 WaitOutcome::TimedOut => {
-                    // Clients only check a transaction's status if its lock has been unchanged for
-                    // some time.
+                    // Report the wait time, because clients check a transaction's status only after
+                    // its lock has been unchanged for a while.
                     let waited = self.inner().replicated().clock.monotonic().saturating_sub(since);
                     locked.unchanged_ms = (waited.as_millis() as u64).max(1);
                     return Ok(Err(KeyError::Locked(locked)));

@@ -67,7 +67,7 @@ impl Write {
     }
 }
 
-/// Power is lost at a random disk operation within this many operations.
+/// Each round loses power at a random one of its first `OPERATIONS` disk operations.
 const OPERATIONS: u64 = 40;
 
 /// Proposes batches of random writes until a simulated power loss, then restarts the store and
@@ -153,7 +153,8 @@ fn concurrent_acknowledged_writes_survive_crash() {
                 }
                 let before = acknowledged.each_ref().map(|n| n.load(Ordering::SeqCst));
                 let seen: [u64; WRITERS] = std::array::from_fn(|writer| number(&store, writer));
-                // Crash the engine first, so that its image is never ahead of the Raft log's.
+                // Take the engine's crash image first, so that it is never ahead of the Raft log's
+                // crash image.
                 (engine.crash(&mut rng), store.disk.crash(&mut rng), before, seen)
             })
             .collect();
@@ -167,11 +168,11 @@ fn concurrent_acknowledged_writes_survive_crash() {
             let (before, seen, recovered) = (before[writer], seen[writer], number(&found, writer));
             assert!(
                 before <= recovered,
-                "writer {writer}: {before} was acknowledged, but {recovered} was recovered"
+                "writer {writer}: value {before} was acknowledged, but value {recovered} was recovered"
             );
             assert!(
                 seen <= recovered,
-                "writer {writer}: {seen} was read, but {recovered} was recovered"
+                "writer {writer}: value {seen} was read, but value {recovered} was recovered"
             );
         }
     }

@@ -9,14 +9,15 @@ use runtime::testing::FailingDisk;
 
 use crate::support::{Store, bytes};
 
-/// Every `STEP`-th fsync is failed, each in a separate run.
+/// The test injects a failure at every `STEP`-th fsync, with a separate run for each failure.
 const STEP: usize = 5;
 
 /// The maximum number of writes between restarts.
 const WRITES: u32 = 20;
 
-/// Writes until a write fails or `WRITES` have succeeded, and returns the total number
-/// acknowledged. Flushes the engine to SSTs periodically.
+/// Writes until a write fails or `WRITES` writes have succeeded, and flushes the engine to SSTs
+/// periodically. Returns the number of acknowledged writes, including the `acknowledged` earlier
+/// writes.
 fn write(store: &Store, acknowledged: u32) -> u32 {
     let context = store.context(b"");
     for number in acknowledged..acknowledged + WRITES {
@@ -39,8 +40,8 @@ fn check(kind: Kind, dir: &Path, acknowledged: u32, case: &str) -> Store {
     store
 }
 
-/// Runs one case in which the fsync after `successes` successful ones fails. Returns whether the
-/// run reached that fsync.
+/// Runs one case, in which the first `successes` fsyncs succeed and the next fsync fails. Returns
+/// whether the run reached the failing fsync.
 fn run_case(kind: Kind, successes: u64) -> bool {
     let scratch = tempfile::tempdir().unwrap();
     let [live, after_failure, after_restart] =
@@ -49,7 +50,7 @@ fn run_case(kind: Kind, successes: u64) -> bool {
         std::fs::create_dir_all(live.join(subdir)).unwrap();
     }
     let disk = FailingDisk::new(&live).unwrap();
-    // In a real store, the data directory code makes these directories durable.
+    // A real store fsyncs these directories when it creates its data directory.
     File::open(&live).unwrap().sync_all().unwrap();
 
     disk.fail_sync(successes);

@@ -60,8 +60,8 @@ impl Faulty {
     /// Asserts that the store has stopped and rejects all reads and writes.
     fn assert_stopped(&self) {
         let storage = &self.store.storage;
-        // Join the threads first, since they report the failure only after completing their
-        // requests.
+        // Join the store's threads first, because they report the failure only after they have
+        // completed all pending requests.
         storage.shutdown();
         assert!(matches!(storage.stopped(), Some(engine::Error::Poisoned { .. })));
         assert_rejected(self.propose("later", "x").wait());
@@ -151,9 +151,9 @@ fn apply_writes_bounded_engine_batches() {
     faulty.store.release_and_wait(first).unwrap();
     queued.into_iter().for_each(|proposal| proposal.wait().unwrap());
     let largest = faulty.engine.largest_batch.load(Ordering::Relaxed);
-    // A batch ends with the first write that exceeds the limit.
+    // A batch may exceed the limit by the size of its last write.
     let limit = limits::WRITE_BATCH_BYTES_MAX + 2 * VALUE_BYTES;
-    assert!(VALUE_BYTES < largest && largest < limit, "{largest} bytes");
+    assert!(VALUE_BYTES < largest && largest < limit, "unexpected size of the largest batch: {largest} bytes");
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn nothing_is_acknowledged_after_failed_fsync() {
 
     // This write reached the log, but may or may not be durable.
     assert_undetermined(faulty.store.release_and_wait(in_sync));
-    // These writes never reached the log, so they fail definitely.
+    // These writes never reached the log, so they are rejected rather than undetermined.
     waiting.into_iter().for_each(|proposal| assert_rejected(proposal.wait()));
     faulty.assert_stopped();
     assert_eq!(faulty.store.disk.syncs(), syncs + 1, "a failed fsync must not be retried");
@@ -327,8 +327,8 @@ fn batched_results_wake_latest_waker_once() {
         }
     }
     faulty.store.release_and_wait(first).unwrap();
-    // The first put completes after the proposals, and the second after their wakers have been
-    // woken.
+    // When the first put returns, all earlier proposals have completed. When the second put
+    // returns, their wakers have been woken too.
     faulty.store.put("a", "2");
     faulty.store.put("a", "3");
     assert_eq!((old.0.load(Ordering::SeqCst), new.0.load(Ordering::SeqCst)), (0, 1));
@@ -428,7 +428,7 @@ fn key_mode_is_recorded_before_first_write() {
     engine.plan(&[Change::DiskFull]);
     assert_eq!(put("a").unwrap_err().class(), ErrorClass::BackOff);
     assert_eq!((store.get("a"), recorded()), (None, None));
-    // The key mode is now known but not recorded. The next write records it.
+    // The store now knows the key mode, but has not persisted it. The next write persists it.
     put("b").unwrap();
     assert_eq!(recorded(), Some(KeyMode::Raw));
 }

@@ -5,10 +5,10 @@
 //! review the diff.
 //!
 //! Keys are plain strings. In API v2, `r0/name` is the raw key `name` in keyspace 0, `r1/name` is
-//! the same key in keyspace 1, and `x0/name` is a transactional key. `size/N` stands for N bytes.
-//! Each command is sent to the region of its key, unless that is overridden with `at=KEY`,
-//! `region=`, `peer=`, `cluster=`, `store=`, `version=`, `conf_ver=`, `epoch=none` or
-//! `context=none`.
+//! the same key in keyspace 1, and `x0/name` is a transactional key. `size/N` stands for a string
+//! of N bytes. By default, each command is sent to the region that contains its key. A script can
+//! override the routing with `at=KEY`, `region=`, `peer=`, `cluster=`, `store=`, `version=`,
+//! `conf_ver=`, `epoch=none` or `context=none`.
 
 use std::{
     collections::BTreeMap,
@@ -65,7 +65,8 @@ struct Script {
     store: Option<Store>,
     latch: Option<Arc<TestPinner>>,
     views: BTreeMap<String, View>,
-    /// Writes that were proposed while log fsyncs are blocked.
+    /// Writes that were proposed while log fsyncs were blocked, each with the text of its script
+    /// command.
     later: Vec<(String, PendingWrite)>,
 }
 
@@ -371,7 +372,8 @@ impl Script {
     }
 }
 
-/// The arguments that override the request context. They are consumed before all other arguments.
+/// The script arguments that override fields of the request context. They must be consumed before
+/// the positional arguments.
 struct ContextArgs<'a>(Vec<(&'static str, &'a str)>);
 
 impl<'a> ContextArgs<'a> {

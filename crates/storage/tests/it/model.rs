@@ -2,8 +2,8 @@
 //! times.
 //!
 //! Log fsyncs are blocked until the test needs the results, so many commands are applied in one
-//! batch. This checks that a compare-and-swap sees earlier commands from its own batch. The model
-//! executes commands in the order in which they were proposed.
+//! batch. The batching verifies that a compare-and-swap sees earlier commands from its own batch.
+//! The model executes commands in the order in which they were proposed.
 
 use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
@@ -121,7 +121,7 @@ struct World {
     store: Store,
     model: Model,
     ctx: RequestContext,
-    /// Pending proposals. Each compare-and-swap is paired with its expected result.
+    /// The pending proposals. `pending_swaps` pairs each compare-and-swap with its expected result.
     done: Vec<Proposal<()>>,
     swapped: Vec<(Proposal<Swapped>, Swapped)>,
 }
@@ -177,8 +177,7 @@ impl World {
                 self.done.push(storage.raw_delete_range(&ctx, "", start, end));
             }
             Action::Destroy { start, len } => {
-                // Destroying a range bypasses the Raft log, so it must not overlap with other
-                // writes.
+                // Destroying a range bypasses the Raft log, so wait for the pending writes first.
                 self.commit();
                 let (start, end) = (self.key(start), self.key(start + len));
                 self.model.remove_range(&start, &end);

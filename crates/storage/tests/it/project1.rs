@@ -22,7 +22,7 @@ fn fjall(dir: &Path) -> Arc<dyn Engine> {
     engine::open(Kind::Fjall, dir, &Options::default()).unwrap()
 }
 
-/// The four raw operations of the course's standalone server.
+/// A store with the four raw operations of the standalone server in the TinyKV course.
 struct Course {
     ctx: RequestContext,
     store: Store,

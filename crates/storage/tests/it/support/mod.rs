@@ -44,7 +44,7 @@ pub(crate) const BEGIN_S: u64 = 1_000_000;
 /// A tick interval that is longer than any test, even if the test advances the clock.
 const NO_TICKS: Duration = Duration::from_secs(1 << 32);
 
-/// The store's ID. Its regions have the IDs 10, 20, … and their peers 11, 21, ….
+/// The store's ID. Its regions have the IDs 10, 20, …, and their peers have the IDs 11, 21, ….
 const STORE: StoreId = StoreId(1);
 
 /// A standalone store under test.
@@ -56,7 +56,7 @@ pub(crate) struct Store {
     pub(crate) disk: SimFs,
     pub(crate) clock: Arc<SimClock>,
     pub(crate) api: ApiMode,
-    /// Records the fatal errors that the store reports.
+    /// The event listener, which collects the fatal errors that the store reports.
     pub(crate) stops: Arc<Standalone>,
     disk_space: Arc<Mutex<DiskSpace>>,
 }
@@ -161,8 +161,8 @@ impl Store {
         self.disk.hold_syncs();
     }
 
-    /// Polls `future` once, unblocks fsyncs and waits for the result. Anything that the first poll
-    /// proposes joins the queued batch.
+    /// Polls `future` once, unblocks fsyncs and waits for the result. Commands that the first poll
+    /// proposes join the batch that is already queued.
     pub(crate) fn release_and_wait<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         let polled = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
@@ -190,8 +190,8 @@ impl Store {
         self.read("", |view, ctx| view.raw_scan(ctx, &scan))
     }
 
-    /// Reads with a read index fallback, as the RPC service does. Right after startup, the leader
-    /// may still be applying its log.
+    /// Runs `read`, and falls back to a read index as the RPC service does. The fallback is needed
+    /// right after startup, when the leader may still be applying its log.
     fn read<T>(&self, key: &str, read: impl Fn(&View, &RequestContext) -> Result<T>) -> T {
         let ctx = self.context(key.as_bytes());
         match read(&self.storage.view().unwrap(), &ctx) {
@@ -248,8 +248,8 @@ impl Wake for Unpark {
     }
 }
 
-/// The transport and event listener of a store with no other stores and no scheduler. Records fatal
-/// errors.
+/// The transport and event listener of a standalone store, which has no peers and no scheduler.
+/// Collects the store's fatal errors.
 #[derive(Debug, Default)]
 pub(crate) struct Standalone(Mutex<Vec<String>>);
 
