@@ -1,9 +1,9 @@
 //! Coordinates reads with async commit and 1PC, like TiKV's concurrency manager.
 //!
-//! An async-commit transaction computes its own commit timestamp, which must be above every earlier
-//! read. `max_ts` tracks the highest read timestamp for this purpose. After the timestamp is
-//! chosen, it takes a while until the transaction's locks are visible in an engine snapshot. During
-//! that time, readers find the locks in an in-memory lock table.
+//! For an async-commit transaction, the store computes the commit timestamp, which must be above
+//! every earlier read. `max_ts` tracks the highest read timestamp for this purpose. After the
+//! commit timestamp is chosen, the transaction's locks must be replicated and applied before they
+//! appear in an engine snapshot. Until then, readers find the locks in an in-memory lock table.
 //!
 //! A reader raises `max_ts`, then checks the lock table, then takes its snapshot. A prewrite
 //! chooses a timestamp above `max_ts` and inserts its lock into the table in one atomic step.
@@ -52,8 +52,8 @@ impl Concurrency {
         self.shared().max_ts
     }
 
-    /// Records a read at `ts`, so that all commit timestamps chosen later are above it. Ignores
-    /// `TimeStamp::MAX`, which means "read the latest version".
+    /// Raises `max_ts` for a read at `ts`, so that all commit timestamps chosen later are above
+    /// `ts`. Ignores `TimeStamp::MAX`, which means "read the latest version".
     pub fn raise_max_ts(&self, ts: TimeStamp) {
         if ts != TimeStamp::MAX {
             let mut shared = self.shared();
@@ -119,8 +119,8 @@ impl Concurrency {
     }
 
     /// Returns the encoded keys in `range` whose in-memory locks may commit at or below `ts`. Each
-    /// key comes with the highest timestamp at which its lock is known not to commit. If `max_ts`
-    /// was already raised to `ts`, no further such locks can appear.
+    /// key is paired with the timestamp up to which its lock is guaranteed not to commit. If
+    /// `max_ts` was already raised to `ts`, any lock inserted later commits above `ts`.
     pub fn pending_locks(&self, range: &KeyRange, ts: TimeStamp) -> Vec<(Bytes, TimeStamp)> {
         let shared = self.shared();
         let from = (Bound::Included(range.start.clone()), Bound::Unbounded);
@@ -188,8 +188,8 @@ impl Shared {
 fn check_memory_lock(key: &Key, lock: &Lock, read: &Read<'_>) -> Result<(), KeyError> {
     match read.check_lock(key, lock)? {
         LockVerdict::Pass => Ok(()),
-        // The snapshot may not contain this lock yet, so the reader cannot read through it and must
-        // retry.
+        // The snapshot may not contain this lock or its value yet, so the reader cannot read
+        // through the lock and must retry.
         LockVerdict::ReadThrough => Err(KeyError::locked(lock.info(key))),
     }
 }

@@ -1,8 +1,8 @@
 //! An MVCC cursor that iterates over a key range, forward or in reverse.
 //!
 //! The cursor merges two engine iterators, one over the `lock` column family and one over `write`.
-//! The next key is whichever comes first, so a key that has a lock but no write record is found
-//! too.
+//! It always visits the first key of either iterator next, so it also finds keys that have a lock
+//! but no write record.
 //!
 //! Usually a key is unlocked and its newest write record is the visible one. The fast path
 //! (`read_fast`) handles this case without allocating, by borrowing the value from the iterator.
@@ -41,19 +41,21 @@ pub struct Cursor<'a> {
     read: Read<'a>,
     snapshot: &'a dyn Snapshot,
     options: CursorOptions,
-    /// The range in encoded keys.
+    /// The range to scan, as encoded keys.
     range: KeyRange,
     /// The lock iterator, or `None` if the caller checks locks itself.
     locks: Option<Box<dyn Iter>>,
     records: Box<dyn Iter>,
-    /// An iterator over the `default` column family, created when the second long value is needed.
+    /// An iterator over the long values in the `default` column family. It is created only when the
+    /// cursor needs a second long value, because a point lookup is cheaper for the first.
     values: Option<Box<dyn Iter>>,
     has_long: bool,
-    /// The versioned key of the long value that was loaded last.
+    /// The versioned key of the most recently loaded long value.
     stored: Vec<u8>,
-    /// The encoded form of the key that was visited last.
+    /// The most recently visited key, in encoded form.
     encoded: Vec<u8>,
-    /// True if the `records` iterator is still on the newest write record of the `encoded` key.
+    /// True if the `records` iterator is still on the newest write record of the most recently
+    /// visited key.
     is_at_newest: bool,
     /// The user key of the current pair.
     key: Vec<u8>,
@@ -64,13 +66,16 @@ pub struct Cursor<'a> {
 /// The location of the current pair's value.
 #[derive(Debug)]
 enum Value {
-    /// The last N bytes of the write record under the `records` iterator.
+    /// The value is inline in the write record that the `records` iterator points to. The field is
+    /// the value's length, and the value is at the end of the record.
     InRecord(usize),
-    /// In the `copied` buffer, because the `records` iterator has already advanced.
+    /// The value was copied to the `copied` buffer, because the `records` iterator has already
+    /// moved past its write record.
     Copied,
-    /// Under the `values` iterator.
+    /// The value is the `default` column family entry that the `values` iterator points to.
     InDefaultCf,
-    /// An owned value, from the slow path or from a point lookup of a long value.
+    /// The value is stored in this variant. Used when the value was not read from an iterator: on
+    /// the slow path, and for a long value that was fetched with a point lookup.
     Shared(Bytes),
 }
 
@@ -229,16 +234,16 @@ impl Cursor<'_> {
         Ok(Some(true))
     }
 
-    /// Reads an unlocked key on the reverse fast path, and moves the iterator past the key. Records
-    /// arrive oldest first, so the last visible put or delete wins. Returns `None` if the slow path
-    /// is needed.
+    /// Reads an unlocked key on the reverse fast path, and moves the iterator past the key. A
+    /// reverse scan visits a key's records oldest first, so the last visible put or delete
+    /// determines the value. Returns whether the key exists, or `None` if the slow path is needed.
     fn read_fast_reverse(&mut self) -> Result<Option<bool>> {
         if self.read.checks_for_newer() {
             return Ok(None);
         }
         replace(&mut self.encoded, split_write_key(self.records.key())?.0);
-        // `Some` if the latest visible change is a put. The inner value is its `start_ts` if the
-        // put has a long value.
+        // Tracks the latest visible change. It is `Some` if that change is a put, and
+        // `Some(Some(start_ts))` if the put has a long value.
         let mut put: Option<Option<TimeStamp>> = None;
         for _ in 0..STEPS_BEFORE_SEEK {
             if split_write_key(self.records.key())?.1 <= self.read.version {
@@ -268,8 +273,8 @@ impl Cursor<'_> {
         Ok(None)
     }
 
-    /// Reads the next key on the slow path, and moves the iterators past it. Returns whether the
-    /// key exists and, if so, makes it the current pair.
+    /// Reads the next key on the slow path, and moves the iterators past that key. Returns whether
+    /// the key exists and, if so, makes it the current pair.
     fn read_slow(&mut self, next: Next) -> Result<bool> {
         let (has_lock, has_records) = (next != Next::Records, next != Next::Lock);
         let (key, lock) = match self.locks.as_mut().filter(|_| has_lock) {
@@ -366,7 +371,8 @@ impl Cursor<'_> {
         Ok(self.records.seek(&target)?)
     }
 
-    /// Returns the write record under the iterator if it belongs to `key`.
+    /// Returns the write record that the `records` iterator points to, if the record belongs to
+    /// `key`.
     fn record_of(&self, key: &Key, found: bool) -> Result<Option<(TimeStamp, Write)>> {
         if !found || !self.records.key().starts_with(key.encoded()) {
             return Ok(None);
@@ -374,12 +380,12 @@ impl Cursor<'_> {
         current_record(self.records.as_ref(), found)
     }
 
-    /// Moves the `records` iterator forward past all versions of the key that was visited last.
+    /// Moves the `records` iterator forward past all versions of the most recently visited key.
     fn skip_versions(&mut self) -> Result<()> {
         skip_versions(&mut *self.records, &self.encoded)
     }
 
-    /// Returns true if the `records` iterator is on a version of the key that was visited last. A
+    /// Returns true if the `records` iterator is on a version of the most recently visited key. A
     /// prefix match is enough, because no encoded key is a prefix of another.
     fn is_at_version(&self) -> bool {
         is_at(&*self.records, &self.encoded)
@@ -393,9 +399,9 @@ impl Cursor<'_> {
         }
     }
 
-    /// Loads the long value that transaction `start_ts` wrote to the current key. The first long
-    /// value uses a point lookup. Later ones use an iterator, because values are sorted by key and
-    /// the next one is usually one step away.
+    /// Loads the long value that transaction `start_ts` wrote to the current key. The cursor
+    /// fetches its first long value with a point lookup. It reads later values with an iterator,
+    /// because values are sorted by key and the next value is usually one step away.
     fn load_long_value(&mut self, start_ts: TimeStamp) -> Result<Value> {
         replace(&mut self.stored, &self.encoded);
         self.stored.extend_from_slice(&layout::version(start_ts).to_be_bytes());
@@ -441,7 +447,7 @@ pub(crate) fn open_iter(
     Ok(iter)
 }
 
-/// Decodes the lock of `key` under the iterator, then advances the iterator.
+/// Decodes the lock of `key` at the iterator's position, then advances the iterator.
 fn take_lock(locks: &mut dyn Iter, key: &Key, reverse: bool) -> Result<Lock> {
     let lock = decode_lock(key.encoded(), locks.value())?;
     if !reverse {
@@ -475,7 +481,7 @@ pub(crate) fn split_write_key(stored: &[u8]) -> Result<(&[u8], TimeStamp)> {
         .ok_or_else(|| corrupt(stored, DecodeError::Invalid("timestamp suffix of key")))
 }
 
-/// Decodes the write record under the iterator without copying its value.
+/// Decodes the write record at the iterator's position without copying its value.
 pub(crate) fn view(records: &dyn Iter) -> Result<Write<&[u8]>> {
     Write::view(records.value()).map_err(|source| corrupt(records.key(), source))
 }

@@ -10,15 +10,15 @@ use types::{Bytes, TimeStamp};
 
 use crate::{KeyError, WaitFor};
 
-/// The lifetime of an edge in milliseconds. It is longer than any lock wait lasts before the
-/// request is retried.
+/// The lifetime of an edge in milliseconds. It exceeds the maximum lock wait timeout, so an edge
+/// never expires while its request is still waiting.
 const EDGE_TTL_MS: u64 = 10_000;
 
 /// The interval between sweeps for expired edges, in milliseconds.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
 
-/// The maximum number of edges. Further edges are dropped, so a deadlock that involves them is
-/// broken only by a lock wait timeout.
+/// The maximum number of edges. Further edges are dropped, so a deadlock that involves a dropped
+/// edge is broken only by the lock wait timeout.
 const EDGES_MAX: usize = 100_000;
 
 /// The wait-for graph of the deadlock detector.
@@ -45,8 +45,8 @@ pub struct Cycle {
     /// The edges of the cycle, starting at the transaction that the new edge waits for. The new
     /// edge comes last.
     pub chain: Vec<WaitFor>,
-    /// The user key that the requesting transaction holds and that another transaction in the cycle
-    /// waits for.
+    /// The user key on which the cycle closes. The requesting transaction holds this key's lock,
+    /// and another transaction in the cycle is waiting for it.
     pub key: Bytes,
 }
 
@@ -177,8 +177,9 @@ fn walk_back(reached: &BTreeMap<TimeStamp, WaitFor>, mut to: TimeStamp) -> Vec<W
     chain
 }
 
-/// Returns the key hash used in deadlock errors (FarmHash `Fingerprint64`). Clients compare it with
-/// the hashes of their own keys, and retry a statement if that statement locked the key.
+/// Returns the key hash used in deadlock errors (FarmHash `Fingerprint64`). A client compares this
+/// hash with the hashes of the keys in its current statement. If one matches, the client retries
+/// only that statement.
 pub fn key_hash(key: &[u8]) -> u64 {
     farmhash::fingerprint64(key)
 }

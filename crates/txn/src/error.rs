@@ -1,8 +1,8 @@
 //! Errors returned by commands and reads.
 //!
 //! A [`KeyError`] describes the state of a key. It is sent to the client in the response, and the
-//! client acts on it. All other errors indicate a problem with the store. User keys in errors are
-//! not encoded.
+//! client acts on it. All other errors indicate a problem with the store. Errors hold user keys in
+//! unencoded form.
 
 use types::{Bytes, Cf, TimeStamp, codec::DecodeError, key};
 
@@ -117,7 +117,8 @@ pub struct WaitFor {
     pub wait_for_ts: TimeStamp,
     /// The user key that the waiting transaction wants to lock.
     pub key: Bytes,
-    /// The resource group tag of the waiting request. TiDB identifies the SQL statement by it.
+    /// The resource group tag of the waiting request. TiDB uses the tag to identify the SQL
+    /// statement.
     pub tag: Bytes,
 }
 
@@ -127,7 +128,8 @@ pub enum KeyError {
     /// Another transaction has locked the key. The client either waits or resolves the lock.
     #[error("key {} is locked by transaction {}", key::display(&.0.key), .0.start_ts)]
     Locked(Box<LockInfo>),
-    /// Another transaction wrote the key after this one took its snapshot. The client must retry.
+    /// Another transaction wrote the key after this transaction took its snapshot. The client must
+    /// retry.
     #[error(
         "transaction {start_ts} conflicts with transaction {conflict_start_ts} on key {} \
          (conflict_commit_ts {conflict_commit_ts}, reason {reason:?})",
@@ -164,14 +166,14 @@ pub enum KeyError {
         lock_ts: TimeStamp,
         /// The user key that the request tried to lock.
         lock_key: Bytes,
-        /// The hash of the key that the requesting transaction holds and another transaction in the
-        /// cycle waits for.
+        /// The hash of the key on which the cycle closes. The requesting transaction holds that
+        /// key's lock, and another transaction in the cycle is waiting for it.
         deadlock_key_hash: u64,
         /// The edges of the wait-for cycle.
         wait_chain: Vec<WaitFor>,
     },
-    /// The commit timestamp is below the lock's `min_commit_ts`, which a reader has pushed forward.
-    /// The client must retry with a later timestamp.
+    /// The commit timestamp is below the lock's `min_commit_ts`, because a reader has pushed
+    /// `min_commit_ts` forward. The client must retry with a later timestamp.
     #[error(
         "cannot commit key {} at {attempted_commit_ts}: min_commit_ts is {min_commit_ts}",
         key::display(key)
@@ -181,7 +183,8 @@ pub enum KeyError {
         start_ts: TimeStamp,
         /// The rejected commit timestamp.
         attempted_commit_ts: TimeStamp,
-        /// The user key. It must be exact, because clients compare it with their primary key.
+        /// The user key. It must be the complete, unencoded key, because clients compare it with
+        /// their primary key.
         key: Bytes,
         /// The lowest timestamp at which the transaction may commit.
         min_commit_ts: TimeStamp,
@@ -284,8 +287,8 @@ pub enum KeyError {
         /// The GC safe point. Versions below it may have been removed.
         safe_point: TimeStamp,
     },
-    /// The timestamp is higher than any that the TSO can have allocated. Sent to clients as an
-    /// `abort` error.
+    /// The request's timestamp is ahead of the TSO, which cannot have allocated it yet. Sent to
+    /// clients as an `abort` error.
     #[error(
         "timestamp {ts} is in the future: the TSO cannot have allocated a timestamp above {limit} \
          yet"
@@ -302,8 +305,8 @@ pub enum KeyError {
 }
 
 impl KeyError {
-    /// Returns the approximate size of the error in a response. Only locks are counted, because
-    /// they can carry many long keys.
+    /// Returns the approximate size of the error in a response. Only `Locked` errors are counted,
+    /// because a lock can list many long keys.
     pub(crate) fn size(&self) -> usize {
         if let KeyError::Locked(lock) = self { lock.size() } else { 0 }
     }

@@ -1,4 +1,5 @@
-//! Lock scans, used by ScanLock and by commands that must first discover their keys.
+//! Lock scans. They serve ScanLock requests, and find the keys for region-wide requests that list
+//! no keys, such as ResolveLock.
 
 use engine::{ColumnFamily, Snapshot};
 use types::{Bytes, Cf, KeyRange};
@@ -17,8 +18,8 @@ pub type LocksPage = (Vec<(Bytes, Lock)>, Option<Bytes>);
 /// Returns up to `limit` locks in the user key range `range` that match `filter`. `limit` must not
 /// be zero.
 ///
-/// Scans at most `limit * SKIPPED_MAX` locks, so that a page takes bounded time even if few locks
-/// match.
+/// Scans at most `limit * SCAN_LIMIT_FACTOR` locks, so that a page takes bounded time even if few
+/// locks match.
 pub fn find_locks(
     snapshot: &dyn Snapshot,
     range: &KeyRange,
@@ -43,5 +44,5 @@ pub fn find_locks(
     Ok((found, None))
 }
 
-/// The number of locks that a page may scan for each lock that it may return.
+/// A page scans at most this multiple of its `limit` locks.
 const SKIPPED_MAX: usize = 64;

@@ -1,18 +1,19 @@
 //! MVCC garbage collection: decides which versions can be removed.
 //!
-//! No transaction reads below the *safe point*. For each key, GC keeps the newest put or delete at
-//! or below the safe point if it is a put. GC removes all other records at or below the safe point,
-//! including lock and rollback records.
+//! No transaction reads below the *safe point*. For each key, GC finds the newest put or delete at
+//! or below the safe point, and keeps that record if it is a put. GC removes all other records at
+//! or below the safe point, including lock and rollback records.
 //!
-//! A read below the safe point could miss removed versions, so the `storage` crate rejects it.
-//! Before the safe point advances, all locks with a start timestamp at or below it must be resolved
-//! in all regions, because GC may remove the primary records that decide their outcome.
+//! A read below the safe point could miss removed versions, so the `storage` crate rejects such
+//! reads. Before the safe point advances, all locks with a start timestamp at or below the new safe
+//! point must be resolved in all regions. Otherwise GC could remove the primary key's write record,
+//! which is needed to resolve those locks.
 //!
 //! Versions are removed only by a replicated command that carries the safe point, never by a single
 //! replica on its own. All replicas therefore hold the same records at every log index. As a
 //! result, rewriting a record to flag an overlapped rollback cannot resurrect a version that
-//! another replica has removed. TiKV needs its GC fence for this case, because its replicas collect
-//! garbage independently during compaction.
+//! another replica has removed. TiKV needs a GC fence to handle that case, because its replicas
+//! collect garbage independently during compaction.
 
 use engine::{ColumnFamily, Snapshot};
 use types::{Bytes, Cf, KeyRange, TimeStamp, codec::DecodeError, marks::mutant};
@@ -30,13 +31,14 @@ use crate::{
 struct Garbage {
     /// The removable write records, newest first.
     records: Vec<(TimeStamp, Write)>,
-    /// True if the first record is a delete that hides all older versions. It must be removed last,
-    /// or those versions would become visible again.
+    /// True if the first record is a delete that hides all older versions. The delete must be
+    /// removed last, or the older versions would become visible again.
     begins_with_deletion: bool,
 }
 
-/// Adds deletions to `changes` for the versions of `key` that no read at or above `safe_point`
-/// needs. Stops once `changes` has `limit` entries. Returns true if no garbage remains for the key.
+/// Adds deletions to `changes` for the garbage versions of `key`. A version is garbage if it is not
+/// visible to any read at or above `safe_point`. Stops once `changes` has `limit` entries. Returns
+/// true if no garbage remains for the key.
 pub(crate) fn collect(
     changes: &mut Changes,
     snapshot: &dyn Snapshot,
@@ -66,8 +68,8 @@ pub(crate) fn collect(
         }
         found = iter.next()?;
     }
-    // Delete the oldest versions first. If the limit interrupts the loop, the newest change then
-    // still hides the remaining versions.
+    // Delete the oldest versions first. If the loop stops at the limit, the newest put or delete is
+    // still present and hides the remaining older versions.
     let deletion = garbage.begins_with_deletion.then(|| garbage.records.remove(0));
     for (commit_ts, write) in garbage.records.iter().rev().chain(&deletion) {
         if limit <= changes.len() {
@@ -81,9 +83,9 @@ pub(crate) fn collect(
     Ok(true)
 }
 
-/// Returns up to `limit` user keys in `range` that have garbage at or below `safe_point`, and the
-/// key at which to resume (`None` at the end of the range). Stops at the next key boundary once it
-/// has scanned `scan_limit` records.
+/// Returns up to `limit` user keys in `range` that have garbage at or below `safe_point`. Also
+/// returns the key at which to resume, or `None` at the end of the range. After scanning
+/// `scan_limit` records, the scan stops at the next key boundary.
 pub fn find_garbage(
     snapshot: &dyn Snapshot,
     range: &KeyRange,

@@ -6,7 +6,8 @@ use types::{
     codec::{DecodeError, Reader, Writer},
 };
 
-/// The latest put or delete of a key at the time when a lock-only record was written.
+/// A pointer to the latest put or delete of a key. It is stored in locks and write records that do
+/// not change the key's value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LastChange {
     /// The latest change was not looked up.

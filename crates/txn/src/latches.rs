@@ -1,8 +1,8 @@
 //! Per-key latches that serialize commands on the same keys.
 //!
 //! A command reads a snapshot and then proposes changes based on what it read. No other command may
-//! modify the same keys in between, so the command holds their latches from before it takes the
-//! snapshot until its changes are applied.
+//! modify the same keys in between. The command therefore acquires the latches of its keys before
+//! it takes the snapshot, and holds them until its changes are applied.
 //!
 //! Each key has a FIFO queue, and a command joins the queues of all its keys atomically. Any two
 //! commands therefore appear in the same order in every queue they share, which rules out
@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use types::Bytes;
 
-/// The latch table. The caller assigns command IDs, and must not reuse an ID before releasing it.
+/// The latch table. The caller assigns command IDs, and must not reuse an ID until that command's
+/// latches are released.
 #[derive(Debug, Default)]
 pub struct Latches {
     /// The queue of each key. The first command holds the latch, and the others are waiting.
@@ -31,7 +32,7 @@ impl Latches {
     /// contain duplicates.
     ///
     /// Returns true if all latches were acquired. Otherwise the command is queued, and a later
-    /// [`release`](Latches::release) returns its ID when it holds them all.
+    /// [`release`](Latches::release) returns its ID once the command holds all its latches.
     pub fn acquire(&mut self, id: u64, mut keys: Vec<Bytes>) -> bool {
         debug_assert!(
             !self.commands.contains_key(&id),

@@ -2,8 +2,8 @@
 //!
 //! All three column families are ordered by the memcomparable encoding of the user key
 //! ([`types::key`]), so a region boundary splits them all at the same point. A lock is stored under
-//! the encoded key itself. Write records and values append an inverted timestamp, so that the
-//! newest version of a key sorts first.
+//! the encoded key itself. Write records and values are stored under the encoded key followed by an
+//! inverted timestamp, so that the newest version of a key sorts first.
 
 use engine::{VERSION_BYTES, past_versions};
 use types::{Bytes, KeyRange, TimeStamp, key};
@@ -27,7 +27,8 @@ impl Key {
         &self.user
     }
 
-    /// Returns the encoded key. It is the key of the lock, and the prefix of all versions.
+    /// Returns the encoded key. The key's lock is stored under it, and it is the prefix of all the
+    /// key's versions.
     pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
@@ -61,9 +62,9 @@ pub(crate) fn version_ts(version: u64) -> TimeStamp {
     TimeStamp(!version)
 }
 
-/// Converts a user key range to the engine key range that contains its locks and versions. One
-/// range covers both, because a versioned key sorts directly after the encoded key that is its
-/// prefix.
+/// Converts a user key range to the engine key range that contains its locks and versions. The same
+/// range works for locks and for versions, because the versions of a key sort directly after its
+/// encoded key.
 pub fn stored_range(range: &KeyRange) -> KeyRange {
     let end = if range.end.is_empty() { Bytes::new() } else { key::encode(&range.end) };
     let start = if range.start.is_empty() { Bytes::new() } else { key::encode(&range.start) };

@@ -14,10 +14,11 @@
 //!
 //! # Example transaction
 //!
-//! A client starts a transaction at timestamp 10. It sets `name` to "ada" and `photo` to a 300-byte
-//! value. One key, here `name`, is the *primary*. Every lock points to the primary, and the fate of
-//! the primary lock decides the whole transaction. The client crashes after committing the primary,
-//! and a reader at timestamp 20 finishes the commit. The table shows the records after each step:
+//! A client starts a transaction at timestamp 10. The transaction sets `name` to "ada" and `photo`
+//! to a 300-byte value. One key, here `name`, is the *primary*. Every lock points to the primary,
+//! and the whole transaction commits if and only if the primary commits. The client crashes after
+//! committing the primary, and a reader at timestamp 20 finishes the commit. The table shows the
+//! records after each step:
 //!
 //! ```text
 //! step                       lock                      default           write
@@ -42,12 +43,13 @@
 //! - Once all keys are prewritten, the client fetches the commit timestamp, 12, and *commits*
 //!   ([`commands::Commit`]). The primary is committed first. After that, any client can commit the
 //!   secondaries in any order.
-//! - The lock blocks the reader, because the transaction may commit below 20. A reader at 9 could
-//!   ignore the lock. The reader checks the primary ([`commands::CheckTxnStatus`]), learns that the
-//!   transaction committed at 12, and resolves the lock accordingly ([`commands::ResolveLocks`]).
+//! - The lock on `photo` blocks the reader, because the transaction may commit below 20. A reader
+//!   at 9 could ignore the lock. The reader checks the primary ([`commands::CheckTxnStatus`]),
+//!   learns that the transaction committed at 12, and resolves the lock accordingly
+//!   ([`commands::ResolveLocks`]).
 //! - If the client had crashed before committing `name`, the status check would have rolled the
-//!   transaction back once its TTL expired. That leaves a rollback record at `name !10`, which
-//!   makes a late prewrite fail.
+//!   transaction back once its TTL expired. The rollback leaves a record at `name !10`, which makes
+//!   a late prewrite fail.
 //!
 //! The protocol has three variants:
 //!

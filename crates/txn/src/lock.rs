@@ -1,5 +1,5 @@
-//! Lock records. A lock reserves a key for an in-flight transaction, and points to the primary key
-//! that decides the transaction's outcome.
+//! Lock records. A lock reserves a key for an in-flight transaction. It names the transaction's
+//! primary key, where other clients can look up the transaction's outcome.
 
 use types::{
     Bytes, TimeStamp,
@@ -40,12 +40,13 @@ pub enum LockKind {
 pub struct Lock {
     /// The operation that the transaction intends to perform.
     pub kind: LockKind,
-    /// The transaction's primary key, whose lock or write record decides the outcome.
+    /// The transaction's primary key. The primary's lock or write record determines whether the
+    /// transaction committed.
     pub primary: Bytes,
     /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// The time in milliseconds after `start_ts` at which other clients may roll the transaction
-    /// back. Only the primary lock's TTL is authoritative.
+    /// The lock's TTL, in milliseconds after `start_ts`. Once the TTL expires, other clients may
+    /// roll the transaction back. Only the primary lock's TTL is authoritative.
     pub ttl: u64,
     /// The value to write, if it is short enough to be stored inline.
     pub short_value: Option<Bytes>,
@@ -57,14 +58,15 @@ pub struct Lock {
     pub txn_size: u64,
     /// The lowest timestamp at which the transaction may commit, or zero if there is no bound.
     pub min_commit_ts: TimeStamp,
-    /// True if the transaction uses async commit, and so is committed once all its keys are
-    /// prewritten.
+    /// True if the transaction uses async commit. Such a transaction is committed as soon as all
+    /// its keys are prewritten.
     pub use_async_commit: bool,
     /// The transaction's secondary keys. Set only on the primary lock, and only with
     /// `use_async_commit`.
     pub secondaries: Vec<Bytes>,
-    /// The start timestamps of transactions that were rolled back on this key, and whose rollback
-    /// records this transaction's commit record could overwrite.
+    /// The start timestamps of other transactions that were rolled back on this key while it was
+    /// locked. If this transaction commits at one of these timestamps, its commit record replaces
+    /// the rollback record and must carry the overlapped rollback flag.
     pub rollback_ts: Vec<TimeStamp>,
     /// The key's latest put or delete. Set only for lock kinds that do not change the value.
     pub last_change: LastChange,
@@ -174,8 +176,8 @@ impl Lock {
         out.into()
     }
 
-    /// Returns the timestamp up to which the encoded lock `bytes` is guaranteed not to commit, or
-    /// `None` if the lock does not change the value.
+    /// Given an encoded lock, returns the timestamp up to which the lock is guaranteed not to
+    /// commit. Returns `None` if the lock does not change the key's value.
     ///
     /// Decodes only the fixed-size header, because a resolved-ts scan may visit a million locks.
     pub fn not_committed_until(bytes: &[u8]) -> Until {
@@ -183,8 +185,8 @@ impl Lock {
         read_version(&mut from, VERSION)?;
         let changes = match read_kind(&mut from)? {
             LockKind::Put | LockKind::Delete => true,
-            // A pessimistic lock must still be prewritten, and its commit timestamp is chosen only
-            // after that.
+            // A pessimistic lock cannot commit until it is prewritten, and its commit timestamp is
+            // chosen only after the prewrite.
             LockKind::Lock | LockKind::Pessimistic => false,
         };
         from.u8()?;

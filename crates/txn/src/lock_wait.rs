@@ -2,7 +2,7 @@
 //!
 //! A request that finds a key locked by another transaction waits in that key's queue, where the
 //! oldest transaction comes first. When the lock is released, only the first waiter is woken,
-//! because the others would just find the key locked again. The woken request either acquires the
+//! because the other waiters would find the key locked again. The woken request either acquires the
 //! lock, or returns a write conflict so that its client retries.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use types::{Bytes, TimeStamp};
 
 /// The lock wait queues of a store. The caller assigns request IDs, and must not reuse an ID while
-/// it is queued.
+/// its request is queued.
 #[derive(Debug, Default)]
 pub struct LockWaits {
     /// The waiters for each user key, ordered by start timestamp.

@@ -82,8 +82,8 @@ pub fn find_txn(
         scanned += 1;
         found = locks.next()?;
     }
-    // Scan write records only up to where the lock scan stopped, so that one resume key covers both
-    // column families.
+    // Scan write records only up to the key where the lock scan stopped, so that one resume key
+    // works for both column families.
     let mut records = snapshot.iter(ColumnFamily::Write, &stored)?;
     let mut found = records.seek_to_first()?;
     let mut last: Option<Bytes> = None;
@@ -120,8 +120,8 @@ pub fn find_keys(snapshot: &dyn Snapshot, range: &KeyRange, limit: usize) -> Res
     if range.is_empty() {
         return Ok(Vec::new());
     }
-    // Scan locks last, once the range has been narrowed. The lock column family may contain many
-    // tombstones, which an iterator must skip one by one.
+    // Scan the `lock` column family last, after the other scans have narrowed the range. It may
+    // contain many tombstones, which an iterator must skip one by one.
     for cf in [Cf::Write, Cf::Default, Cf::Lock] {
         if let Some(last) = keys.iter().nth(limit.saturating_sub(1)) {
             // Keys after `last` belong to the next page.

@@ -22,8 +22,8 @@ pub enum Isolation {
     Snapshot,
     /// Sees only data that is already committed, and ignores locks.
     ReadCommitted,
-    /// Like [`ReadCommitted`](Isolation::ReadCommitted), but a newer version or a pending write
-    /// causes a write conflict.
+    /// Like [`ReadCommitted`](Isolation::ReadCommitted), but the read fails with a write conflict
+    /// if the key has a newer version or is locked for a put or delete.
     ReadCommittedCheckTs,
 }
 
@@ -35,11 +35,11 @@ pub struct Read<'a> {
     pub version: TimeStamp,
     /// The isolation level.
     pub isolation: Isolation,
-    /// The start timestamps of transactions that the client knows will not commit at or below
-    /// `version`. Their locks are ignored.
+    /// The start timestamps of transactions that, according to the client, will not commit at or
+    /// below `version`. The read ignores their locks.
     pub resolved: &'a [u64],
-    /// The start timestamps of transactions that committed at or below `version`. Their locks are
-    /// read as committed data.
+    /// The start timestamps of transactions that committed at or below `version`. The read treats
+    /// their locks as committed data.
     pub committed: &'a [u64],
 }
 
@@ -71,7 +71,7 @@ impl<'a> Read<'a> {
         Read { version, ..Read::default() }
     }
 
-    /// Converts this into a stale read, which skips lock checks. The caller must know that no
+    /// Converts this read into a stale read, which skips lock checks. The caller must know that no
     /// transaction can still commit at or below the read timestamp.
     pub fn into_stale_read(self) -> Read<'a> {
         match self.isolation {
@@ -98,8 +98,8 @@ impl<'a> Read<'a> {
             return Ok(LockVerdict::Pass);
         }
         // A read of the latest version may ignore a primary lock, because the transaction has not
-        // committed yet and can be ordered after the read. This does not hold for async commit,
-        // where a transaction can be committed while its primary lock still exists.
+        // committed yet and can be ordered after the read. Async commit is an exception: such a
+        // transaction can be committed while its primary lock still exists.
         let is_newest = self.version == TimeStamp::MAX;
         if is_newest && lock.primary == key.user() && !lock.use_async_commit {
             return Ok(LockVerdict::Pass);

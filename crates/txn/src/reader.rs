@@ -17,8 +17,8 @@ pub enum TxnRecord {
     /// The key has no commit or rollback record of the transaction.
     None {
         /// The write record of *another* transaction whose commit timestamp equals this
-        /// transaction's start timestamp. A rollback must be flagged in that record instead of
-        /// overwriting it.
+        /// transaction's start timestamp. To roll this transaction back, set that record's
+        /// overlapped rollback flag instead of overwriting the record.
         overlapped: Option<Write>,
     },
     /// The transaction has its own commit or rollback record.
@@ -28,7 +28,8 @@ pub enum TxnRecord {
         /// The commit or rollback record.
         write: Write,
     },
-    /// The transaction's rollback is flagged in another transaction's commit record.
+    /// The transaction was rolled back, and the rollback is stored as a flag in another
+    /// transaction's commit record.
     OverlappedRollback,
 }
 
@@ -53,11 +54,11 @@ impl TxnRecord {
     }
 }
 
-/// Reads MVCC records from a snapshot, one key at a time. It does not check locks, so callers must
-/// load and check them explicitly.
+/// Reads MVCC records from a snapshot, one key at a time. The reader does not check locks, so
+/// callers must load and check them explicitly.
 pub struct Reader<'a> {
     snapshot: &'a dyn Snapshot,
-    /// The write records of the key that was read last.
+    /// The write records of the most recently read key.
     records: Option<Records<'a>>,
 }
 
@@ -93,8 +94,8 @@ impl Records<'_> {
         current_record(cursor.as_ref(), found)
     }
 
-    /// Returns the next older record. `ts` must be the commit timestamp of the record that was
-    /// returned last.
+    /// Returns the next older record. `ts` must be the commit timestamp of the most recently
+    /// returned record.
     fn after(&mut self, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
         match &mut self.cursor {
             Some(cursor) => {
@@ -142,8 +143,8 @@ impl<'a> Reader<'a> {
         Ok(None)
     }
 
-    /// Returns the newest put or delete of `key` that committed at or before `ts`, which is the
-    /// version that a read at `ts` sees.
+    /// Returns the version of `key` that a read at `ts` sees: the newest put or delete that
+    /// committed at or before `ts`.
     pub fn change_at(&mut self, key: &Key, ts: TimeStamp) -> Result<Option<(TimeStamp, Write)>> {
         let records = self.records(key);
         let mut found = records.seek(ts)?;
@@ -216,8 +217,8 @@ impl<'a> Reader<'a> {
         Ok(TxnRecord::None { overlapped: None })
     }
 
-    /// Returns the value that `lock` will write when it commits, or `None` if it will delete the
-    /// key.
+    /// Returns the value that `lock` will write when it commits, or `None` if `lock` will delete
+    /// the key.
     ///
     /// The lock must be a put or a delete.
     pub fn value_of_lock(&self, key: &Key, lock: Lock) -> Result<Option<Bytes>> {
@@ -253,13 +254,14 @@ pub(crate) fn load_value(
     value.ok_or_else(|| value_missing(key.user(), start_ts))
 }
 
-/// Builds the error for a missing value that transaction `start_ts` wrote to the user key `key`.
+/// Builds the `ValueMissing` error for the user key `key` and the transaction `start_ts` that wrote
+/// the value.
 pub(crate) fn value_missing(key: &Bytes, start_ts: TimeStamp) -> Error {
     Error::ValueMissing { key: key.clone(), start_ts }
 }
 
-/// Decodes the record under an iterator over the `write` column family. Returns `None` if `found`
-/// is false.
+/// Decodes the write record at the iterator's position. Returns `None` if `found` is false, meaning
+/// that the iterator is exhausted.
 pub(crate) fn current_record(iter: &dyn Iter, found: bool) -> Result<Option<(TimeStamp, Write)>> {
     if !found {
         return Ok(None);

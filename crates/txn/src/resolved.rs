@@ -1,11 +1,10 @@
 //! Finds the locks that hold back the resolved timestamp of a store's regions.
 //!
-//! A transaction that commits at or below an already allocated timestamp must have prewritten all
-//! its keys, because its commit timestamp is either fetched after the prewrite or chosen above
-//! `max_ts`. So once `max_ts` has been raised to a timestamp, only existing locks can still commit
-//! at or below it. To find them all, first check the in-memory locks
-//! ([`Concurrency::pending_locks`](crate::Concurrency::pending_locks)), then scan the locks in a
-//! snapshot.
+//! A commit timestamp is either fetched from the TSO after the prewrite, or chosen above `max_ts`.
+//! So once `max_ts` has been raised to a TSO timestamp, only transactions that already hold locks
+//! can still commit at or below that timestamp. To find all of these locks, first check the
+//! in-memory locks ([`Concurrency::pending_locks`](crate::Concurrency::pending_locks)), then scan
+//! the locks in a snapshot.
 
 use engine::{ColumnFamily, Snapshot};
 use types::{Bytes, KeyRange, TimeStamp, codec::DecodeError, marks::mutant};
@@ -15,12 +14,12 @@ use crate::{
     lock::Lock,
 };
 
-/// Returns the regions that have locks which may commit at or below `ts`. Each entry has the
-/// region's range and the timestamp up to which none of its locks can commit.
+/// Returns the regions whose locks may commit at or below `ts`. Each entry holds the region's range
+/// and the timestamp up to which none of the region's locks can commit.
 ///
-/// `region` maps an encoded key to the range of its region, and to a flag that says whether to scan
-/// that region. Locks in other regions are skipped. If `region` returns `None`, the key is treated
-/// as a range of its own.
+/// The callback `region` maps an encoded key to the range of its region, and to a flag that says
+/// whether to scan that region. If the callback returns `None`, the key is treated as a single-key
+/// range.
 pub fn held_back(
     snapshot: &dyn Snapshot,
     ts: TimeStamp,

@@ -35,7 +35,7 @@ impl ScanOptions {
 impl Read<'_> {
     /// Returns the pairs in the user key range `range` that exist at the read timestamp. A locked
     /// or conflicting key yields an error item. The size of each result is reported to
-    /// [`Snapshot::keep`] for memory accounting.
+    /// [`Snapshot::add_response_bytes`] for memory accounting.
     pub fn scan(
         &self,
         snapshot: &dyn Snapshot,
@@ -60,9 +60,9 @@ impl Read<'_> {
     }
 }
 
-/// Scans with a limit up to this size read the pairs first, and then check for locks only in the
-/// range they covered. Otherwise the lock iterator might skip tombstones all the way to the end of
-/// the region while it searches for the first live lock.
+/// A scan whose limit is at most this value reads the pairs first, and then checks for locks only
+/// in the range that the pairs span. Checking locks first can be much slower, because the lock
+/// iterator may skip tombstones up to the end of the region while it searches for a live lock.
 const SMALL_SCAN_LIMIT: usize = 256;
 
 /// Accumulates the results of a scan.
@@ -71,8 +71,8 @@ struct Items<'a> {
     options: &'a ScanOptions,
     found: Vec<Result<KvPair, KeyError>>,
     pairs: usize,
-    /// The number of bytes that were reported to the snapshot for results that were later
-    /// discarded.
+    /// The total size of the discarded results. These bytes were already reported to the snapshot,
+    /// so they are credited against later results.
     kept_before: usize,
 }
 

@@ -1,5 +1,5 @@
-//! Write records. A write record stores what a transaction did to a key, and its commit timestamp
-//! determines when that becomes visible.
+//! Write records. A write record stores a transaction's operation on a key. The operation is
+//! visible to reads at or above the record's commit timestamp.
 
 use types::{
     Bytes, TimeStamp,
@@ -46,14 +46,15 @@ pub struct Write<V = Bytes> {
     /// The value of a put, if it is short. A long value is stored in the `default` column family at
     /// `start_ts`.
     pub short_value: Option<V>,
-    /// True if the transaction that *started* at this record's commit timestamp was rolled back.
-    /// Both records would have the same key, so the rollback is stored as a flag and never
-    /// overwrites the commit.
+    /// True if another transaction, which *started* at this record's commit timestamp, was rolled
+    /// back. Its rollback record would have the same key as this commit record, so the rollback is
+    /// stored as this flag instead.
     pub has_overlapped_rollback: bool,
-    /// True for a rollback record that decides its transaction's outcome. Protected or not,
-    /// rollback records are only removed by GC.
+    /// True for a protected rollback, which is a rollback record that determines the outcome of its
+    /// whole transaction. TiKV may collapse unprotected rollback records, but here only GC removes
+    /// rollback records of either kind.
     pub is_protected: bool,
-    /// The latest put or delete below this record. Set only for `Lock` records.
+    /// The key's latest put or delete before this record. Set only for `Lock` records.
     pub last_change: LastChange,
 }
 

@@ -18,8 +18,8 @@ use crate::{
 /// One page of the keys that changed between two timestamps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Written {
-    /// The user keys that were put or deleted in the interval, or that have a lock which may still
-    /// commit in it. Sorted in ascending order.
+    /// The user keys that were put or deleted in the interval, or whose lock may still commit in
+    /// the interval. Sorted in ascending order.
     pub keys: Vec<Bytes>,
     /// The number of scanned keys that exist and did not change.
     pub others: u64,
@@ -86,8 +86,8 @@ pub fn written(
     Ok(found)
 }
 
-/// Returns the newest put or delete of `key` at or below `until`. The iterator must be on the key's
-/// newest record, if it has any.
+/// Returns the newest put or delete of `key` at or below `until`. If the key has write records, the
+/// iterator must be on the newest of them.
 fn latest_change(
     records: &mut dyn Iter,
     key: &[u8],

@@ -1,4 +1,4 @@
-//! The BatchRollback command, with which a client aborts its own transaction.
+//! The BatchRollback command. A client uses it to abort its own transaction.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp};
@@ -32,8 +32,8 @@ impl Command for BatchRollback {
         super::write_records_size(&self.keys)
     }
 
-    /// The rollback record is stored at `start_ts`, so no other transaction may choose that commit
-    /// timestamp later.
+    /// The rollback record is stored at `start_ts`. Raising `max_ts` keeps other transactions from
+    /// later choosing `start_ts` as their commit timestamp.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         super::latest(&[self.start_ts])
     }
@@ -48,7 +48,7 @@ impl Command for BatchRollback {
     }
 }
 
-/// Rolls back transaction `start_ts` on `key`. On the primary key, this aborts the whole
+/// Rolls back transaction `start_ts` on `key`. Rolling back the primary key aborts the whole
 /// transaction.
 pub(super) fn rollback(
     changes: &mut Changes,

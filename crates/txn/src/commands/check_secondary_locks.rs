@@ -1,5 +1,5 @@
 //! The CheckSecondaryLocks command, which inspects the secondaries of an async-commit transaction
-//! to determine whether it committed.
+//! to determine whether the transaction committed.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, limits, marks::mutant};
@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Fetches a transaction's locks on the given keys. If a key was never prewritten, the command
-/// rolls it back so that a late prewrite fails.
+/// rolls that key back so that a late prewrite fails.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckSecondaryLocks {
     /// The secondary user keys to check.
@@ -22,14 +22,14 @@ pub struct CheckSecondaryLocks {
     pub start_ts: TimeStamp,
 }
 
-/// The response to [`CheckSecondaryLocks`]. If every key is still locked, it contains all the
-/// locks. Otherwise it contains no locks, and `commit_ts` gives the transaction's outcome.
+/// The response to [`CheckSecondaryLocks`]. If every key is still locked, the response contains all
+/// the locks. Otherwise it contains no locks, and `commit_ts` gives the transaction's outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecondaryLocks {
     /// One lock per key, or empty if any key is not locked.
     pub locks: Vec<LockInfo>,
-    /// The commit timestamp, or zero if no commit record was found. Zero with no locks means that
-    /// the transaction is rolled back.
+    /// The commit timestamp, or zero if no commit record was found. If it is zero and `locks` is
+    /// empty, the transaction is rolled back.
     pub commit_ts: TimeStamp,
 }
 
@@ -40,8 +40,8 @@ impl Command for CheckSecondaryLocks {
         self.keys.clone()
     }
 
-    /// A rollback record is stored at `start_ts`, so no other transaction may choose that commit
-    /// timestamp later.
+    /// The command may write a rollback record at `start_ts`. Raising `max_ts` keeps other
+    /// transactions from later choosing `start_ts` as their commit timestamp.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         super::latest(&[self.start_ts])
     }
@@ -57,7 +57,7 @@ impl Command for CheckSecondaryLocks {
                     if !lock.is_pessimistic() {
                         let mut info = lock.info(&key);
                         // The locks of a transaction normally have the same primary key, so share
-                        // one copy of it.
+                        // one buffer for it to save memory.
                         if let Some(first) =
                             locks.first().filter(|first| first.primary == info.primary)
                         {
@@ -72,7 +72,8 @@ impl Command for CheckSecondaryLocks {
                         }
                         continue;
                     }
-                    // The key has not been prewritten. Roll it back so that it never can be.
+                    // The key has only a pessimistic lock. Roll it back so that a late prewrite
+                    // fails.
                     settle::rollback_lock(&mut changes, &mut reader, &key, &lock, true)?;
                     return Ok(Outcome::new(changes, SecondaryLocks::default()));
                 }
@@ -86,7 +87,8 @@ impl Command for CheckSecondaryLocks {
                 let start_ts = self.start_ts;
                 settle::rollback_missing(&mut changes, &key, start_ts, foreign, overlapped, true);
             }
-            // One unlocked key determines the outcome. The earlier keys produced no changes.
+            // The first key without a lock determines the outcome, so skip the remaining keys. The
+            // keys before it were all locked and produced no changes.
             return Ok(Outcome::new(changes, SecondaryLocks { locks: Vec::new(), commit_ts }));
         }
         Ok(Outcome::new(changes, SecondaryLocks { locks, commit_ts: TimeStamp::ZERO }))

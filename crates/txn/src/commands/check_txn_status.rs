@@ -1,5 +1,5 @@
-//! The CheckTxnStatus command, which looks up a transaction's status at its primary key and rolls
-//! it back if its TTL has expired.
+//! The CheckTxnStatus command, which looks up a transaction's status at its primary key. It rolls
+//! the transaction back if the primary lock's TTL has expired.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, marks::mutant};
@@ -46,19 +46,19 @@ pub struct CheckTxnStatus {
     pub primary: Bytes,
     /// The start timestamp of the transaction to check.
     pub lock_ts: TimeStamp,
-    /// The caller's start timestamp, above which the lock's `min_commit_ts` is pushed. Zero
+    /// The caller's start timestamp. The command pushes the lock's `min_commit_ts` above it. Zero
     /// disables the push, and `TimeStamp::MAX` denotes a read of the latest version.
     pub caller_start_ts: TimeStamp,
     /// The client's current time. `TimeStamp::MAX` forces the lock to expire regardless of its TTL.
     pub current_ts: TimeStamp,
-    /// If the transaction has neither a lock nor a write record, rolls it back instead of returning
-    /// `TxnNotFound`.
+    /// Whether to roll the transaction back if it has neither a lock nor a write record. If false,
+    /// the command returns `TxnNotFound` in that case.
     pub rollback_if_not_exist: bool,
-    /// Treats an async-commit lock as an ordinary lock. The client sets this when it knows that the
-    /// transaction fell back to 2PC.
+    /// Treats an async-commit lock as an ordinary lock. The client sets this flag when it knows
+    /// that the transaction fell back to 2PC.
     pub force_sync_commit: bool,
-    /// True if the client encountered a pessimistic lock. It only needs that lock removed, so no
-    /// rollback record is written for it.
+    /// True if the client is resolving a pessimistic lock. Such a lock only needs to be removed, so
+    /// the command writes no rollback record for it.
     pub resolving_pessimistic_lock: bool,
     /// Rejects the request if the lock on the key points to a different primary.
     pub verify_is_primary: bool,
@@ -86,7 +86,7 @@ pub enum TxnAction {
 }
 
 /// The status of a transaction. If both `lock_ttl` and `commit_ts` are zero, the transaction was
-/// rolled back or not found (see `action`).
+/// rolled back or not found, and `action` tells which.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TxnStatus {
     /// The lock's TTL in milliseconds, if the transaction is still in flight.
@@ -146,21 +146,22 @@ impl CheckTxnStatus {
     ) -> Result<TxnStatus> {
         if self.verify_is_primary && lock.primary != key.user() {
             if lock.is_pessimistic() && !self.resolving_pessimistic_lock {
-                // This pessimistic lock is stale. A prewritten lock names this key as its primary,
-                // but the lock here names a different primary, so it must be left over from a
-                // failed locking attempt.
+                // The client found a prewritten lock that names this key as the primary, but the
+                // pessimistic lock here names a different primary. The pessimistic lock must
+                // therefore be stale, left over from a failed locking attempt.
                 changes.delete_lock(key);
                 return self.check_missing_lock(changes, reader, key, None);
             }
             return Err(KeyError::PrimaryMismatch(Box::new(lock.info(key))).into());
         }
         if lock.use_async_commit && !self.force_sync_commit {
-            // The transaction may already be committed. Only its secondaries can tell.
+            // An async-commit transaction may already be committed, so its lock cannot be expired
+            // here. The client must check the secondaries to find the outcome.
             return Ok(TxnStatus::in_flight(key, &lock, TxnAction::None));
         }
         if lock.is_pessimistic() && lock.is_locked_with_conflict {
-            // A force-locking request may have waited in the queue and acquired this lock after its
-            // transaction had ended.
+            // A `ForceLock` request may have waited in the queue and acquired this lock after its
+            // transaction had ended. If so, remove the stale lock.
             let record = reader.txn_record(key, lock.start_ts)?;
             if record.commit_ts().is_some() || record.is_rollback() {
                 changes.delete_lock(key);
@@ -180,13 +181,15 @@ impl CheckTxnStatus {
         Ok(self.push_min_commit_ts(changes, key, lock))
     }
 
-    /// Handles a live transaction. If possible, pushes its `min_commit_ts` above the caller's
-    /// timestamp, so that the caller can read past its locks.
+    /// Handles a transaction whose lock has not expired. If possible, pushes the lock's
+    /// `min_commit_ts` above the caller's timestamp, so that the caller can ignore the
+    /// transaction's locks.
     fn push_min_commit_ts(&self, changes: &mut Changes, key: &Key, mut lock: Lock) -> TxnStatus {
         let caller = self.caller_start_ts;
         let can_be_pushed = lock.min_commit_ts != TimeStamp::ZERO && caller != TimeStamp::MAX;
         if can_be_pushed && lock.min_commit_ts <= caller {
-            // The push must be persisted, because the caller relies on it when it ignores the lock.
+            // The new `min_commit_ts` must be persisted, because the caller will ignore the lock on
+            // the assumption that the transaction commits later.
             lock.min_commit_ts = TimeStamp(caller.0 + 1).max(match self.current_ts {
                 TimeStamp::MAX => TimeStamp::ZERO,
                 now => now,

@@ -1,5 +1,5 @@
-//! The Cleanup command, which looks up a transaction's status at its primary key and rolls it back
-//! if its TTL has expired.
+//! The Cleanup command, which looks up a transaction's status at its primary key. It rolls the
+//! transaction back if the primary lock's TTL has expired.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp};
@@ -13,11 +13,11 @@ use crate::{
     reader::{Reader, TxnRecord},
 };
 
-/// The predecessor of [`CheckTxnStatus`](super::CheckTxnStatus), which some clients still rely on.
+/// The predecessor of [`CheckTxnStatus`](super::CheckTxnStatus). Some older clients still use it.
 ///
-/// As in TiKV, it inspects only the primary. It therefore rolls back an expired async-commit
-/// transaction that has secondaries, even though that transaction may already be committed. These
-/// clients have no other way to resolve such locks.
+/// As in TiKV, the command inspects only the primary. It therefore rolls back an expired
+/// async-commit transaction that has secondaries, even though that transaction may already be
+/// committed. The older clients have no other way to resolve such a transaction's locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cleanup {
     /// The transaction's primary key.
@@ -36,8 +36,8 @@ impl Command for Cleanup {
         vec![self.key.clone()]
     }
 
-    /// The rollback record is stored at `start_ts`, so no other transaction may choose that commit
-    /// timestamp later.
+    /// The rollback record is stored at `start_ts`. Raising `max_ts` keeps other transactions from
+    /// later choosing `start_ts` as their commit timestamp.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         super::latest(&[self.start_ts])
     }
@@ -57,8 +57,9 @@ impl Command for Cleanup {
                     && settle::is_primary(&key, &lock)
                     && lock.secondaries.is_empty()
                 {
-                    // The only key of this async-commit transaction is prewritten, so the
-                    // transaction is committed and its client may already have been told so.
+                    // This async-commit transaction has a single key, which is prewritten. The
+                    // transaction is therefore committed, and its client may already have reported
+                    // success.
                     let commit_ts = lock.min_commit_ts;
                     settle::commit_lock(&mut changes, &key, lock, commit_ts)?;
                     return Ok(Outcome::new(changes, Some(commit_ts)));

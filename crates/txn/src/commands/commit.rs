@@ -11,8 +11,8 @@ use crate::{
     reader::{Reader, TxnRecord},
 };
 
-/// Commits a transaction on the given keys. The client commits the primary first, which commits the
-/// transaction as a whole, and then commits the secondaries.
+/// Commits a transaction on the given keys. The client commits the primary first and then the
+/// secondaries. Committing the primary commits the transaction as a whole.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Commit {
     /// The user keys to commit.
@@ -21,15 +21,15 @@ pub struct Commit {
     pub start_ts: TimeStamp,
     /// The timestamp at which the transaction's writes become visible.
     pub commit_ts: TimeStamp,
-    /// Accepts a key that is unlocked and has no record of the transaction. The TinyKV course
-    /// protocol requires this. It must be off for TiKV clients, where it would hide a lost
-    /// prewrite.
+    /// Treats a key as committed if it has neither a lock nor a write record of the transaction.
+    /// The TinyKV course protocol requires this behaviour. The flag must be false for TiKV clients,
+    /// because it would hide a lost prewrite.
     pub missing_is_success: bool,
 }
 
 impl Command for Commit {
-    /// The actual commit timestamp, which can differ from the requested one if the transaction was
-    /// already committed.
+    /// The actual commit timestamp. It can differ from the requested timestamp if the transaction
+    /// was already committed.
     type Response = TimeStamp;
 
     fn keys(&self) -> Vec<Bytes> {

@@ -7,11 +7,11 @@ use super::{Command, Outcome, distinct};
 use crate::{Concurrency, changes::Changes, error::Result, mvcc};
 
 /// Removes the locks, write records and values of the given keys. The keys must no longer be in
-/// use. In-flight transactions on them are neither committed nor rolled back, and reads at older
-/// timestamps find nothing.
+/// use. In-flight transactions on these keys are neither committed nor rolled back, and reads at
+/// older timestamps find nothing.
 ///
-/// Keys are deleted one by one under their latches. A range deletion could race with a commit and
-/// leave a write record without its value.
+/// Keys are deleted one by one while their latches are held. A range deletion would be unsafe,
+/// because it could race with a commit and leave a write record without its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeleteKeys {
     /// The user keys to delete, as returned by [`find_keys`](crate::mvcc::find_keys).
@@ -40,9 +40,9 @@ impl Command for DeleteKeys {
             if found.lock.is_some() {
                 changes.delete_lock(&key);
             }
-            // Delete the oldest versions first, so that stopping at the limit never exposes a
-            // hidden version. Each value is deleted together with its write record. A value without
-            // a record either belongs to a lock or is orphaned.
+            // Delete the oldest versions first, so that stopping at the limit never exposes an
+            // overwritten version. Each value is deleted together with its write record. Values
+            // without a write record belong to a lock or are orphaned, and are deleted afterwards.
             let mut hit_limit = false;
             for (commit_ts, write) in found.writes.iter().rev() {
                 hit_limit = self.limit <= changes.len();

@@ -6,11 +6,12 @@ use types::{Bytes, TimeStamp};
 use super::{Command, Outcome, distinct};
 use crate::{Concurrency, changes::Changes, error::Result, gc};
 
-/// Removes the versions of the given keys that no read at or above the safe point needs. See
-/// [`crate::gc`].
+/// Removes the versions of the given keys that are not visible to any read at or above the safe
+/// point. See [`crate::gc`].
 ///
 /// All locks with a start timestamp at or below the safe point must already be resolved in all
-/// regions, because this command may remove the records that decide their outcome.
+/// regions, because this command may remove the write records that are needed to resolve those
+/// locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gc {
     /// The user keys to collect, as returned by [`find_garbage`](crate::gc::find_garbage).

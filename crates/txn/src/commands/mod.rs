@@ -1,10 +1,10 @@
-//! The Percolator commands. Each submodule defines one command's arguments and its logic over a
-//! snapshot.
+//! The Percolator commands. Each submodule defines one command's arguments and evaluates the
+//! command against a snapshot.
 //!
 //! A command never blocks or writes. The executor acquires the latches of the command's keys, takes
-//! a snapshot, and runs the command. The command returns the changes to propose and the response to
-//! send once they are applied. The latches are held until then, so that the next command on the
-//! same keys sees the changes.
+//! a snapshot, and runs the command. The command returns the changes to propose, and the response
+//! to send once the changes are applied. The executor holds the latches until the changes are
+//! applied, so that the next command on the same keys sees them.
 //!
 //! A command that returns an error changes nothing.
 
@@ -51,8 +51,8 @@ use crate::{Concurrency, changes::Changes, error::Result, layout::Key, write::Wr
 /// The result of running a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome<A> {
-    /// The changes to propose as a single Raft entry. If empty, the response is valid without a
-    /// write.
+    /// The changes to propose as a single Raft entry. If there are none, the response can be sent
+    /// without a proposal.
     pub changes: Vec<Modify>,
     /// The response to send once the changes are applied.
     pub response: A,
@@ -69,42 +69,45 @@ pub trait Command {
     /// The command's response type.
     type Response;
 
-    /// Returns the user keys to latch. The latches are held from before the snapshot is taken until
-    /// the changes are applied.
+    /// Returns the user keys to latch. The executor acquires the latches before it takes the
+    /// snapshot, and holds them until the changes are applied.
     fn keys(&self) -> Vec<Bytes>;
 
     /// Returns the timestamp to which `max_ts` must be raised before the snapshot is taken. A
-    /// command needs this if its result depends on what commits up to that timestamp.
+    /// command returns a timestamp if a later commit at or below that timestamp would invalidate
+    /// its result.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         None
     }
 
     /// Returns the start timestamp to check against the GC safe point, for commands that acquire
-    /// locks. Below the safe point, GC may have removed the records that show that the transaction
-    /// already ended.
+    /// locks. If the transaction started below the safe point, GC may have removed its commit or
+    /// rollback record, so the command could not tell that the transaction has ended.
     fn start_ts_to_check(&self) -> Option<TimeStamp> {
         None
     }
 
-    /// Returns the highest timestamp in the request that must have come from the TSO. The executor
-    /// rejects the command if that timestamp is in the future.
+    /// Returns the highest of the request's timestamps that are supposed to come from the TSO. The
+    /// executor rejects the command if this timestamp is in the future.
     fn latest_ts(&self) -> Option<TimeStamp> {
         self.raises_max_ts()
     }
 
-    /// Returns the safe point if the command removes versions that reads below it would need.
+    /// Returns the GC safe point if this is a GC command. Reads below the safe point must be
+    /// rejected once the command is applied.
     fn gc_safe_point(&self) -> Option<TimeStamp> {
         None
     }
 
-    /// Returns true if the command may compute a commit timestamp. In that case, `max_ts` must
-    /// cover all reads served by earlier leaders of the region.
+    /// Returns true if the command may compute a commit timestamp. In that case, the executor must
+    /// first raise `max_ts` above all reads served by earlier leaders of the region.
     fn needs_max_ts(&self) -> bool {
         false
     }
 
-    /// Returns true if the command adds data or locks. The other commands finish transactions or
-    /// keep them alive, so a store accepts them even when its disk is almost full.
+    /// Returns true if the command adds data or locks. Commands that return false only finish
+    /// transactions, keep them alive or delete data, so a store accepts them even when its disk is
+    /// almost full.
     fn adds_data(&self) -> bool {
         false
     }
@@ -116,7 +119,8 @@ pub trait Command {
         0
     }
 
-    /// Returns the encoded keys of the in-memory locks that the command left in `memory`.
+    /// Returns the encoded keys of the in-memory locks that the command inserted into
+    /// [`Concurrency`].
     fn published(_response: &Self::Response) -> &[Bytes] {
         &[]
     }
@@ -124,14 +128,14 @@ pub trait Command {
     /// Runs the command on a snapshot that was taken while holding the latches of
     /// [`keys`](Command::keys).
     ///
-    /// Only async-commit and 1PC prewrites use `memory`. They leave in-memory locks there and list
-    /// them in the response. The caller must release those locks once the changes are applied or
-    /// have failed.
+    /// Only async-commit and 1PC prewrites use `concurrency`. They insert in-memory locks and list
+    /// those locks in the response. The caller must release the locks once the proposal has been
+    /// applied or has failed.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Key`](crate::Error::Key) if the state of a key prevents the command.
-    /// Nothing must be written in that case.
+    /// Returns [`Error::Key`](crate::Error::Key) if the state of a key prevents the command. The
+    /// caller must not write anything in that case.
     fn run(&self, snapshot: &dyn Snapshot, memory: &Concurrency)
     -> Result<Outcome<Self::Response>>;
 }
@@ -153,8 +157,9 @@ fn latest(ts: &[TimeStamp]) -> Option<TimeStamp> {
     ts.iter().copied().filter(|&ts| ts != TimeStamp::MAX).max()
 }
 
-/// Returns the highest of the timestamps that a command will persist. `TimeStamp::MAX` is not valid
-/// there, so it is clamped to an ordinary timestamp that fails the future-timestamp check.
+/// Returns the highest of the timestamps that a command will persist. `TimeStamp::MAX` must never
+/// be persisted, so it is mapped to the next lower timestamp, which the executor then rejects as
+/// being in the future.
 fn latest_written(ts: impl IntoIterator<Item = TimeStamp>) -> Option<TimeStamp> {
     ts.into_iter().max().map(|ts| ts.min(TimeStamp(u64::MAX - 1)))
 }

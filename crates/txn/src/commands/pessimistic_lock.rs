@@ -1,8 +1,8 @@
-//! The PessimisticLock command, with which a transaction locks keys before it knows what it will
-//! write.
+//! The PessimisticLock command. A transaction uses it to lock keys before it knows which values it
+//! will write.
 //!
-//! The command never waits. It returns [`KeyError::Locked`] if another transaction holds a key. The
-//! executor then uses [`WaitTimeout`] to decide whether to wait and run the command again.
+//! The command never waits. It returns [`KeyError::Locked`] if another transaction has locked a
+//! key. The executor then uses [`WaitTimeout`] to decide whether to wait and run the command again.
 
 use engine::Snapshot;
 use types::{Bytes, TimeStamp, key, limits, marks::mutant};
@@ -60,8 +60,8 @@ pub struct PessimisticLock {
     pub start_ts: TimeStamp,
     /// The timestamp at which the statement reads. A newer version is a write conflict.
     pub for_update_ts: TimeStamp,
-    /// The time in milliseconds after `start_ts` at which other clients may roll the transaction
-    /// back.
+    /// The lock's TTL, in milliseconds after `start_ts`. Once the TTL expires, other clients may
+    /// roll the transaction back.
     pub ttl: u64,
     /// The lowest timestamp at which the transaction may commit, or zero if there is no bound.
     pub min_commit_ts: TimeStamp,
@@ -86,10 +86,10 @@ pub struct LockedKey {
     /// The key's value. Set only if the request asked for values, or if the key was locked with a
     /// conflict.
     pub value: Option<Bytes>,
-    /// Whether the key exists. Set only if the request needed to know, or if the key was locked
-    /// with a conflict.
+    /// Whether the key exists. Set only if the request asked for values or an existence check, or
+    /// if the key was locked with a conflict.
     pub exists: bool,
-    /// The timestamp at which the key was actually locked, if that is above the requested
+    /// The timestamp at which the key was actually locked, if it is above the requested
     /// `for_update_ts`. Zero otherwise.
     pub locked_with_conflict_ts: TimeStamp,
 }
@@ -128,9 +128,9 @@ impl Command for PessimisticLock {
     }
 
     /// The request reads at `for_update_ts`, and that read must stay valid even if the lock is
-    /// lost. Otherwise another transaction could remove the lock and commit at exactly that
-    /// timestamp. A duplicate of this request would then lock the key again, and the transaction
-    /// would continue with a stale value.
+    /// lost. If `max_ts` were not raised, another transaction could remove the lock and commit at
+    /// exactly `for_update_ts`. A duplicate of this request would then lock the key again without a
+    /// conflict, and the transaction would continue with a stale value.
     fn raises_max_ts(&self) -> Option<TimeStamp> {
         super::latest(&[self.for_update_ts])
     }
@@ -198,8 +198,8 @@ impl PessimisticLock {
         }
     }
 
-    /// Handles a key that the transaction has already locked. Either the request is a retry, or it
-    /// has a different `for_update_ts`.
+    /// Handles a key that the transaction has already locked. The request is either a retry, or a
+    /// new request with a different `for_update_ts`.
     fn lock_again(
         &self,
         changes: &mut Changes,
@@ -283,8 +283,8 @@ impl PessimisticLock {
         Ok(result)
     }
 
-    /// Returns the key's latest put or delete. The caller has checked that no version is newer than
-    /// `as_of`.
+    /// Returns the key's latest put or delete. The caller must have checked that no version is
+    /// newer than `as_of`.
     fn last_change(
         &self,
         reader: &mut Reader<'_>,
@@ -297,8 +297,8 @@ impl PessimisticLock {
         })
     }
 
-    /// Builds the result for one key. Reads at the timestamp of `newer` if it is set, and at
-    /// `for_update_ts` otherwise.
+    /// Builds the result for one key. Reads the key at the commit timestamp of `newer` if it is
+    /// set, or else at `for_update_ts`.
     fn result(
         &self,
         reader: &mut Reader<'_>,

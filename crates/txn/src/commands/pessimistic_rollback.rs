@@ -7,19 +7,20 @@ use types::{Bytes, TimeStamp};
 use super::{Command, Outcome, distinct};
 use crate::{Concurrency, Lock, changes::Changes, error::Result, reader::Reader};
 
-/// Removes pessimistic locks. It writes no rollback record, because the transaction may continue.
+/// Removes pessimistic locks. The command writes no rollback record, because the transaction may
+/// continue.
 ///
-/// A request without keys covers all of the transaction's pessimistic locks in the region. The
-/// caller pages through them with [`find_locks`](crate::find_locks) and
-/// [`matches`](PessimisticRollback::matches), and runs one command per page.
+/// A request without keys applies to all of the transaction's pessimistic locks in the region. For
+/// such a request, the caller finds the locks page by page with [`find_locks`](crate::find_locks)
+/// and [`matches`](PessimisticRollback::matches), and runs one command per page.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PessimisticRollback {
     /// The user keys to unlock.
     pub keys: Vec<Bytes>,
     /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// Locks with a higher `for_update_ts` are kept, because they come from a later request that
-    /// overtook this one.
+    /// The highest `for_update_ts` of the locks to remove. A lock with a higher timestamp is kept,
+    /// because it comes from a later lock request that overtook this rollback.
     pub for_update_ts: TimeStamp,
 }
 

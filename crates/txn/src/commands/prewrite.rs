@@ -1,12 +1,13 @@
-//! The Prewrite command: the first phase of 2PC, and the only phase that async commit and 1PC wait
-//! for.
+//! The Prewrite command, which is the first phase of 2PC. With async commit and 1PC, it is the only
+//! phase that the client waits for.
 //!
 //! Prewrite checks and locks every key. For async commit, it also computes a `min_commit_ts` above
 //! every earlier read. For 1PC, it commits the transaction at that timestamp immediately.
 //!
-//! If no acceptable timestamp exists, the *whole request* falls back to ordinary 2PC locks and
-//! returns a zero timestamp. The fallback reruns the request from the start, so one request never
-//! writes a mix of lock types. Different requests of the same transaction can still do so.
+//! If the computed timestamp exceeds `max_commit_ts`, the *whole request* falls back to ordinary
+//! 2PC locks and returns a zero timestamp. The fallback reruns the request from the start, so one
+//! request never mixes async-commit and 2PC locks. However, different requests of the same
+//! transaction may write different lock types.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +25,8 @@ use crate::{
     write::{SHORT_VALUE_MAX, Write, WriteKind},
 };
 
-/// A prewrite stops collecting conflicting locks once they exceed this many bytes. The client
-/// resolves the reported locks and retries.
+/// A prewrite stops collecting conflicting locks once their total size exceeds this many bytes. The
+/// client resolves the reported locks and retries.
 const LOCKED_BYTES_MAX: usize = 1 << 20;
 
 /// The operation that a mutation performs.
@@ -62,7 +63,8 @@ pub enum AssertionLevel {
     /// Checks no assertions.
     #[default]
     Off,
-    /// Checks assertions only on keys whose write records the prewrite reads anyway.
+    /// Checks assertions only on keys that also get a write conflict check, which needs no extra
+    /// reads.
     Fast,
     /// Checks all assertions.
     Strict,
@@ -92,8 +94,8 @@ pub struct Prewrite {
     pub primary: Bytes,
     /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// The time in milliseconds after `start_ts` at which other clients may roll the transaction
-    /// back.
+    /// The locks' TTL, in milliseconds after `start_ts`. Once the TTL expires, other clients may
+    /// roll the transaction back.
     pub lock_ttl: u64,
     /// The approximate number of keys in the transaction.
     pub txn_size: u64,
@@ -104,20 +106,20 @@ pub struct Prewrite {
     pub min_commit_ts: TimeStamp,
     /// The highest commit timestamp that the store may choose, or zero if there is no bound.
     pub max_commit_ts: TimeStamp,
-    /// Requests async commit. A non-empty `secondaries` does not imply this, because some clients
-    /// always send the list.
+    /// Requests async commit. A non-empty `secondaries` list does not imply async commit, because
+    /// some clients always send the list.
     pub use_async_commit: bool,
     /// Requests one-phase commit. The mutations must cover the whole transaction.
     pub try_one_pc: bool,
-    /// All keys except the primary. Used for async commit, in the request that contains the
-    /// primary.
+    /// All keys except the primary. They are used only for async commit, and only in the request
+    /// that prewrites the primary.
     pub secondaries: Vec<Bytes>,
     /// Controls which assertions are checked.
     pub assertion_level: AssertionLevel,
     /// True if the client may have sent this request before.
     pub is_retry: bool,
-    /// Pairs of a mutation index and the exact `for_update_ts` that the mutation's pessimistic lock
-    /// must have.
+    /// Constraints on the transaction's pessimistic locks. Each pair holds a mutation index and the
+    /// exact `for_update_ts` that the lock on that mutation's key must have.
     pub for_update_ts_constraints: Vec<(usize, TimeStamp)>,
     /// Skips the write conflict check of an optimistic transaction. The client guarantees that
     /// there are no newer versions.
@@ -131,13 +133,13 @@ pub struct PrewriteResponse {
     /// if there is an error.
     pub errors: Vec<KeyError>,
     /// For async commit, the lowest timestamp at which the transaction may commit. Zero means that
-    /// it falls back to 2PC.
+    /// the transaction falls back to 2PC.
     pub min_commit_ts: TimeStamp,
-    /// For 1PC, the timestamp at which the transaction committed. Zero means that it falls back to
-    /// 2PC.
+    /// For 1PC, the timestamp at which the transaction committed. Zero means that the transaction
+    /// falls back to 2PC.
     pub one_pc_commit_ts: TimeStamp,
-    /// The encoded keys of the in-memory locks, which stay in [`Concurrency`] until the changes are
-    /// applied or have failed.
+    /// The encoded keys of the prewrite's in-memory locks. The locks stay in [`Concurrency`] until
+    /// the proposal has been applied or has failed.
     pub memory_locks: Vec<Bytes>,
 }
 
@@ -148,7 +150,8 @@ impl Command for Prewrite {
         self.mutations.iter().map(|mutation| mutation.key.clone()).collect()
     }
 
-    /// Every lock contains the primary key, which can be as long as any other key.
+    /// The estimate includes one copy of the primary key per lock, because the primary key can be
+    /// long.
     fn bytes(&self) -> usize {
         let lock = Lock::new(LockKind::Put, self.primary.clone(), self.start_ts, self.lock_ttl);
         let lock = lock.encode().len();
@@ -156,7 +159,8 @@ impl Command for Prewrite {
         locks.map(|one| key::encoded_len(one.key.len()) + lock + one.value.len()).sum()
     }
 
-    /// A delete-only prewrite adds locks, but it ultimately frees more space than it uses.
+    /// A prewrite that only deletes keys does not count as adding data. It adds locks, but
+    /// ultimately frees more space than it uses.
     fn adds_data(&self) -> bool {
         self.mutations.iter().any(|mutation| mutation.op != MutationOp::Del)
     }
@@ -239,13 +243,14 @@ enum Mode {
 enum End {
     /// The attempt ran to completion, although it may have found conflicting locks.
     Prewritten,
-    /// No acceptable commit timestamp exists, so the request must fall back to 2PC.
+    /// The commit timestamp would exceed `max_commit_ts`, or an earlier request already fell back.
+    /// This request must fall back to 2PC.
     FallBack,
     /// The transaction has already committed, and this request is a retry.
     Committed(TimeStamp),
 }
 
-/// The lock state of a key that the prewrite can proceed with.
+/// The state of a key's lock, for the cases in which the prewrite can proceed.
 enum Found {
     /// The key is not locked.
     Free,
@@ -267,7 +272,7 @@ struct Attempt<'a> {
     locked_bytes: usize,
     /// The first failed assertion.
     assertion: Option<KeyError>,
-    /// The encoded keys of the locks that were inserted into `memory`.
+    /// The encoded keys of the locks that were inserted into the in-memory lock table.
     published: Vec<Bytes>,
     /// The highest `min_commit_ts` chosen so far.
     commit_ts: TimeStamp,
@@ -327,8 +332,8 @@ impl<'a> Attempt<'a> {
                         break;
                     }
                 }
-                // A failed assertion suggests data corruption. Report it last, because another
-                // error may explain it.
+                // A failed assertion suggests data corruption. Report it only if no later key fails
+                // with a conflict, because the conflict may be the real cause.
                 KeyError::AssertionFailed { .. } => {
                     self.assertion.get_or_insert(error);
                 }
@@ -339,7 +344,8 @@ impl<'a> Attempt<'a> {
             return Err(error.into());
         }
         if self.mode != Mode::TwoPhase && self.commit_ts == TimeStamp::ZERO {
-            // No key was locked, but the transaction must still commit above all earlier reads.
+            // The request has no keys to lock, but the transaction must still commit above all
+            // earlier reads.
             let max_ts = self.memory.max_ts();
             self.commit_ts = self.earliest_commit(max_ts, TimeStamp::ZERO, TimeStamp::ZERO);
             if self.exceeds_max_commit_ts(self.commit_ts) {
@@ -353,7 +359,8 @@ impl<'a> Attempt<'a> {
         Ok(End::Prewritten)
     }
 
-    /// Returns true if `error` could be caused by this transaction having already committed.
+    /// Returns true if `error` could mean that this transaction has already committed, and that the
+    /// request is a retry.
     fn may_be_already_committed(&self, error: &KeyError) -> bool {
         match error {
             KeyError::WriteConflict { conflict_commit_ts, .. } => {
@@ -429,7 +436,7 @@ impl<'a> Attempt<'a> {
                 self.commit_ts = self.commit_ts.max(lock.min_commit_ts);
                 Ok(())
             }
-            // An earlier request fell back to 2PC, so this one must too.
+            // An earlier request fell back to 2PC, so this request must fall back too.
             Mode::Async | Mode::OnePhase => Err(self.commit_ts_too_large(lock.min_commit_ts)),
         }
     }
@@ -445,8 +452,8 @@ impl<'a> Attempt<'a> {
         };
         let Some(lock) = self.reader.load_lock(key)? else {
             if must_be_locked && request.is_pessimistic() {
-                // A lost pessimistic lock can be amended if the key has had no writes since the
-                // transaction started.
+                // The pessimistic lock was lost. The prewrite can still proceed (TiKV calls this
+                // amending the lock) if the key has had no writes since the transaction started.
                 let newest = self.reader.seek_write(key, TimeStamp::MAX)?;
                 let is_newer = |(commit_ts, _): &(TimeStamp, Write)| request.start_ts <= *commit_ts;
                 if newest.as_ref().is_some_and(is_newer) && !mutant!("txn_lost_locks_are_made_up") {
@@ -461,8 +468,8 @@ impl<'a> Attempt<'a> {
             }
             let mut info = lock.info(key);
             if request.is_pessimistic() {
-                // The transaction has already waited for its pessimistic locks. A zero TTL makes
-                // the client resolve this lock immediately.
+                // A pessimistic transaction should not wait again during its prewrite. Report a
+                // zero TTL, so that the client resolves this lock immediately.
                 info.ttl = 0;
             }
             return Err(KeyError::locked(info).into());
@@ -480,16 +487,16 @@ impl<'a> Attempt<'a> {
         }
         let constraint = request.for_update_ts_constraints.iter().find(|(of, _)| *of == index);
         if constraint.is_some_and(|(_, ts)| lock.for_update_ts != *ts) {
-            // The original lock was lost, and a stale request acquired it again. Other transactions
-            // may have written the key in between.
+            // The original lock was lost, and a stale request locked the key again. Other
+            // transactions may have written the key in between.
             return Err(lost().into());
         }
         Ok(Found::Pessimistic(lock))
     }
 
     /// Checks that the transaction has not already committed or rolled back on `key`, so that a
-    /// delayed request cannot revive it. Used instead of `check_newer` when the conflict check is
-    /// skipped.
+    /// delayed request cannot revive the transaction. Used instead of `check_newer` when the
+    /// conflict check is skipped.
     fn check_not_ended(&mut self, key: &Key) -> Result<()> {
         let start_ts = self.request.start_ts;
         let record = self.reader.txn_record(key, start_ts)?;
@@ -501,8 +508,9 @@ impl<'a> Attempt<'a> {
         Err(self.request.conflict(key, (start_ts, ended_at), reason).into())
     }
 
-    /// Checks for write conflicts, for a rollback of this transaction, and for an existing key
-    /// where none is allowed. Returns the newest write record.
+    /// Checks that the key has no write conflict and that this transaction was not rolled back. For
+    /// `Insert` and `CheckNotExists`, also checks that the key does not exist. Returns the newest
+    /// write record.
     fn check_newer(
         &mut self,
         mutation: &Mutation,
@@ -532,16 +540,16 @@ impl<'a> Attempt<'a> {
                 }
                 if request.for_update_ts < commit_ts {
                     if write.kind == WriteKind::Rollback {
-                        // Other transactions can write rollback records even while this one holds
-                        // the lock, so skip the record.
+                        // Other transactions can write rollback records even while this transaction
+                        // holds the lock, so skip the record.
                         newest = self.reader.seek_write(key, TimeStamp(commit_ts.0 - 1))?;
                         continue;
                     }
                     let key = key.user().clone();
                     return Err(KeyError::PessimisticLockNotFound { start_ts, key }.into());
                 }
-                // The record is between `start_ts` and `for_update_ts`, which is not a conflict.
-                // This transaction's own rollback record may still be below it.
+                // The record is between `start_ts` and `for_update_ts`, so it is not a conflict.
+                // However, this transaction's own rollback record may be below it.
                 if self.reader.txn_record(key, start_ts)?.is_rollback() {
                     return Err(conflict(ConflictReason::SelfRolledBack).into());
                 }
@@ -577,8 +585,8 @@ impl<'a> Attempt<'a> {
             return Ok(());
         }
         if skipped {
-            // The transaction may have been rolled back, and another one may have written the key
-            // since. In that case, report the conflict instead of the assertion.
+            // This transaction may have been rolled back, and another transaction may have written
+            // the key since. In that case, report the conflict instead of the assertion.
             self.check_newer(mutation, key)?;
         }
         let (existing_commit_ts, existing_start_ts) =
@@ -593,8 +601,8 @@ impl<'a> Attempt<'a> {
         .into())
     }
 
-    /// Returns the lowest commit timestamp that is above all reads up to `max_ts` and satisfies the
-    /// transaction's own bounds.
+    /// Returns the lowest valid commit timestamp. It is above `max_ts`, `start_ts` and
+    /// `for_update_ts`, and at least the `min_commit_ts` of both the lock and the request.
     fn earliest_commit(
         &self,
         max_ts: TimeStamp,
@@ -616,8 +624,8 @@ impl<'a> Attempt<'a> {
         KeyError::CommitTsTooLarge { start_ts, min_commit_ts }.into()
     }
 
-    /// Writes the lock and any long value. For 1PC, queues the lock to be committed instead of
-    /// writing it.
+    /// Writes the lock and any long value. For 1PC, the lock is not written, but queued to be
+    /// committed at the end of the attempt.
     fn write(
         &mut self,
         key: &Key,

@@ -9,12 +9,12 @@ use types::{Bytes, TimeStamp};
 use super::{Command, Outcome, distinct, settle};
 use crate::{Concurrency, changes::Changes, error::Result, reader::Reader};
 
-/// Commits or rolls back locks according to the outcome recorded at their primaries.
+/// Commits or rolls back locks, given the outcomes of their transactions.
 ///
-/// Every form of the ResolveLock request maps to this command. A request that lists keys passes
-/// them in directly. A request for a whole region pages through [`find_locks`](crate::find_locks)
-/// and runs one command per page. Keys that are not locked by one of the transactions are skipped,
-/// so the command is idempotent.
+/// Every form of the ResolveLock request maps to this command. If the request lists keys, the
+/// caller passes them in directly. If the request covers a whole region, the caller finds the keys
+/// page by page with [`find_locks`](crate::find_locks) and runs one command per page. Keys that are
+/// not locked by any of the transactions are skipped, so the command is idempotent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolveLocks {
     /// The user keys to resolve.

@@ -73,25 +73,25 @@ pub(super) fn rollback_lock(
             }
             put_rollback(changes, key, lock.start_ts, overlapped, is_protected);
         }
-        // The transaction has already ended, so this is a stale pessimistic lock. Keep the existing
-        // record.
+        // The transaction has already ended, so this lock is a stale pessimistic lock. Keep the
+        // existing write record.
         TxnRecord::Own { .. } | TxnRecord::OverlappedRollback => {}
     }
     changes.delete_lock(key);
     Ok(())
 }
 
-/// Returns true if `lock` is the primary lock. Its rollback record must be protected, because it
-/// decides the transaction.
+/// Returns true if `lock` is the primary lock. Rolling back the primary aborts the whole
+/// transaction, so callers write a protected rollback for it.
 pub(super) fn is_primary(key: &Key, lock: &Lock) -> bool {
     lock.primary == key.user()
 }
 
-/// Rolls back transaction `start_ts` on a key where it has neither a lock nor a record, so that a
-/// late prewrite fails.
+/// Rolls back transaction `start_ts` on a key where it has neither a lock nor a write record, so
+/// that a late prewrite fails.
 ///
-/// `foreign` is another transaction's lock on the key. `overlapped` is another transaction's commit
-/// record at `start_ts`.
+/// `other_lock` is another transaction's lock on the key. `overlapped` is another transaction's
+/// commit record at `start_ts`.
 pub(super) fn rollback_missing(
     changes: &mut Changes,
     key: &Key,
@@ -105,19 +105,19 @@ pub(super) fn rollback_missing(
         && lock.min_commit_ts <= start_ts
         && !lock.rollback_ts.contains(&start_ts)
     {
-        // The lock's owner may commit at exactly `start_ts` and overwrite the rollback record, so
-        // also note the rollback in the lock.
+        // The transaction that holds the lock may commit at exactly `start_ts` and overwrite the
+        // rollback record, so also store the rollback in its lock.
         lock.rollback_ts.push(start_ts);
         changes.put_lock(key, &lock);
     }
     put_rollback(changes, key, start_ts, overlapped, is_protected);
 }
 
-/// Writes a rollback record. If a commit record already exists at that timestamp, sets its
+/// Writes a rollback record. If a commit record already exists at `start_ts`, sets that record's
 /// overlapped rollback flag instead.
 ///
-/// This applies to every rollback, not only to protected ones. A client that aborts before any of
-/// its locks exist relies on the record to block its own delayed prewrite.
+/// The flag is set for unprotected rollbacks too. A client may abort before any of its locks exist,
+/// and then relies on the rollback to block its own delayed prewrite.
 fn put_rollback(
     changes: &mut Changes,
     key: &Key,

@@ -10,8 +10,8 @@ fn gc(store: &mut Store, keys: &[&str], safe_point: u64, limit: usize) -> Vec<By
     store.run(&Gc { keys: list(keys), safe_point: ts(safe_point), limit }).unwrap()
 }
 
-/// Returns a store with three versions of `k`, the oldest of which is in the `default` column
-/// family. A rollback record and a lock record precede the newest version.
+/// Returns a store with three versions of `k`. The oldest version has its value in the `default`
+/// column family. A rollback record and a lock record are stored between the two newer versions.
 fn versions() -> Store {
     let store = Store::new();
     store.put_committed("k", 4, 5, "oldest");

@@ -82,8 +82,8 @@ fn run(script: &Path) {
 #[derive(Default)]
 struct Script {
     store: Store,
-    /// The command whose changes are not yet applied: its latched keys, its changes and its
-    /// in-memory locks.
+    /// The command whose changes are not yet applied, as a tuple of its latched keys, its changes
+    /// and the keys of its in-memory locks.
     pending: Option<(Vec<Bytes>, Vec<Modify>, Vec<Bytes>)>,
     /// True if the current command has the `later` flag, which defers applying its changes.
     defer_apply: bool,
@@ -269,8 +269,9 @@ impl Script {
         };
         let version = args.ts()?;
         let read = Read { version, isolation, resolved: &resolved, committed: &committed };
-        // Raise `max_ts`, then check in-memory locks, then take the snapshot. In this order, a
-        // concurrent commit either gets a higher timestamp or blocks the read with its lock.
+        // Raise `max_ts`, then check the in-memory locks, then take the snapshot. This order
+        // guarantees that a concurrent commit either gets a higher timestamp or blocks the read
+        // with its lock.
         self.store.memory.raise_max_ts(version);
         let keys = args.keys();
         let in_memory = match name {

@@ -3,13 +3,13 @@
 //! Clients run transactions of every kind in random order. They abort, resend requests and resolve
 //! each other's locks. At the end, all locks are resolved and an oracle checks these properties:
 //!
-//! - A transaction commits on all its keys at one timestamp or on none, and the outcome matches
-//!   what its client was told.
+//! - A transaction either commits all its keys at one timestamp or commits none. The outcome
+//!   matches the outcome reported to its client.
 //! - Every read returns the latest value committed at or before its timestamp, no matter when the
 //!   read ran.
 //! - No two concurrent transactions commit a write to the same key.
-//! - Keys that were required to be absent were absent, and values returned by pessimistic locks are
-//!   still current at commit.
+//! - `Insert` and `CheckNotExists` mutations succeed only on absent keys.
+//! - A value returned by a pessimistic lock request is still current at commit.
 
 mod client;
 mod oracle;

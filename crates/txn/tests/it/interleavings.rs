@@ -1,18 +1,19 @@
 //! An exhaustive model check of three transactions on three keys.
 //!
 //! The search covers every order in which requests can arrive, including duplicate and delayed
-//! requests. Clients can abort or crash between any two steps, and other clients resolve the locks
-//! that they leave behind. Each state is visited once and checked for these invariants:
+//! requests. Clients can abort or crash between any two steps, and other clients resolve the
+//! leftover locks. Each state is visited once and checked for these invariants:
 //!
-//! - A transaction commits on all its keys at one timestamp or on none, consistently with what its
-//!   client and all resolvers were told.
-//! - Every read returns the value that was committed at the reader's start timestamp.
+//! - A transaction either commits all its keys at one timestamp or commits none. The outcome
+//!   matches the outcome reported to its client and to all lock resolvers.
+//! - Every read returns the latest value committed at or before the reader's start timestamp.
 //! - No two concurrent transactions commit a write to the same key.
 //! - If a client crashes, other clients can remove its locks.
 //!
-//! The search runs the crate's real commands, and applies their changes immediately. Prewrites that
-//! are still in the Raft log are covered by `histories`. Only reads can run between such a prewrite
-//! and its apply, and they see the same lock in memory that they later see in the snapshot.
+//! The search runs the crate's real commands, and applies their changes immediately. This loses no
+//! interleavings: only reads can run between a prewrite's evaluation and its apply, and they see
+//! the same lock in memory that they would later see in the snapshot. The `histories` tests cover
+//! prewrites that are not yet applied.
 //!
 //! `TXN_TROUBLE` sets the maximum number of faults per execution. The value `all` removes the
 //! limit, and the search then takes a few minutes. Run with `--nocapture` to print statistics.
@@ -32,8 +33,9 @@ use world::{State, Step, UNBOUNDED, World};
 /// The default maximum number of faults per execution.
 const DEFAULT_MAX_FAULTS: u8 = 2;
 
-/// The fault limit for scenarios with a pessimistic transaction. Its lock can be lost and
-/// reacquired without leaving a record, so an unlimited search would never terminate.
+/// The fault limit for scenarios with a pessimistic transaction. A pessimistic lock can be lost and
+/// reacquired any number of times without leaving a record, so an unlimited search would never
+/// terminate.
 const PESSIMISTIC_MAX_FAULTS: u8 = 5;
 
 /// The state of a depth-first search.
@@ -109,28 +111,28 @@ fn search(name: &str) {
 
 #[test]
 fn two_phase_commit() {
-    search("two phases");
+    search("2PC");
 }
 
 #[test]
 fn async_commit() {
-    search("asynchronous commit");
+    search("async commit");
 }
 
 #[test]
 fn one_phase_commit() {
-    search("one phase");
+    search("1PC");
 }
 
 #[test]
 fn mixed_commit_protocols() {
-    search("all kinds");
-    search("all kinds, the other way round");
+    search("mixed protocols");
+    search("mixed protocols, reversed");
 }
 
 #[test]
 fn fallback_to_two_phase_commit() {
-    search("commits that fall back");
+    search("fallback to 2PC");
 }
 
 #[test]
@@ -148,18 +150,19 @@ fn pessimistic_transactions() {
     search("pessimistic transactions");
 }
 
-/// Validates the search itself: it must detect each mutant in a scenario that exercises it.
+/// Tests the search itself. For each mutant, the search must find a violation in a scenario that
+/// exercises the mutant.
 #[test]
 fn search_detects_mutants() {
     for (mutant, name, max_faults) in [
         ("txn_chooses_below_reads", "readers", 0),
         ("txn_commits_before_its_minimum", "readers", 0),
-        ("txn_commits_without_its_lock", "two phases", 0),
-        ("txn_missing_secondary_is_free", "asynchronous commit", 0),
+        ("txn_commits_without_its_lock", "2PC", 0),
+        ("txn_missing_secondary_is_free", "async commit", 0),
         ("txn_passes_locks", "readers", 0),
-        ("txn_retry_commits_again", "one phase", 1),
-        ("txn_rollback_leaves_no_record", "two phases", 1),
-        ("txn_writes_over_newer", "two phases", 0),
+        ("txn_retry_commits_again", "1PC", 1),
+        ("txn_rollback_leaves_no_record", "2PC", 1),
+        ("txn_writes_over_newer", "2PC", 0),
     ] {
         assert!(
             txn::MUTANTS.iter().any(|(known, _)| *known == mutant),

@@ -1,10 +1,10 @@
 //! Property tests that compare reads, scans and GC with an in-memory model that maps keys to their
 //! versions.
 //!
-//! Transactions run sequentially. Each one commits, rolls back or leaves its locks behind. The
-//! tests then run random reads and compare the results with the model. Keys are short strings over
-//! a three-byte alphabet, so that many are prefixes of each other and some end on a memcomparable
-//! group boundary.
+//! Transactions run sequentially. Each transaction commits, rolls back or leaves its locks behind.
+//! The tests then run random reads and compare the results with the model. Keys are short strings
+//! over a three-byte alphabet, so that many keys are prefixes of each other and some end on a
+//! memcomparable group boundary.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -78,8 +78,8 @@ struct Model {
     now: u64,
     /// The versions of each key by commit timestamp. `None` is a delete.
     versions: BTreeMap<Bytes, BTreeMap<u64, Option<Bytes>>>,
-    /// The lock on each key: its start timestamp, whether it changes the value, and whether it is
-    /// the primary.
+    /// The lock on each key, as a tuple of its start timestamp, whether it changes the value, and
+    /// whether it is the primary lock.
     locks: BTreeMap<Bytes, (u64, bool, bool)>,
 }
 
@@ -227,8 +227,8 @@ proptest! {
             let items = read.batch_get(snapshot.as_ref(), &keys).unwrap().into_iter();
             let value = |found: Result<(_, Bytes), _>| found.map(|(_, value)| value).map_err(drop);
             let got: Vec<_> = items.map(|(key, found)| (key, value(found))).collect();
-            let wanted = keys.iter().filter_map(|key| Some((key.clone(), model.get(key, version)?)));
-            prop_assert_eq!(got, wanted.collect::<Vec<_>>());
+            let expected = keys.iter().filter_map(|key| Some((key.clone(), model.get(key, version)?)));
+            prop_assert_eq!(got, expected.collect::<Vec<_>>());
 
             let bound = |index: usize| keys.get(index).cloned().unwrap_or_default();
             let range = KeyRange::new(bound(query.start), bound(query.end));
@@ -321,8 +321,8 @@ proptest! {
         }
         for key in &keys {
             if range.contains(key) {
-                let left = records_of(store.snapshot().as_ref(), key).unwrap();
-                prop_assert_eq!(left, Default::default());
+                let records = records_of(store.snapshot().as_ref(), key).unwrap();
+                prop_assert_eq!(records, Default::default());
             } else {
                 let got = store.get(key, TimeStamp::MAX.0).map_err(drop);
                 prop_assert_eq!(got.transpose(), model.get(key, u64::MAX));

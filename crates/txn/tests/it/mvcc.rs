@@ -61,7 +61,7 @@ fn find_txn_works_with_any_scan_limit() {
             assert_eq!(
                 find_txn_paged(&store, start_ts, scan_limit),
                 Some(bytes(key)),
-                "{start_ts}"
+                "wrong key for transaction {start_ts}"
             );
         }
         assert_eq!(
@@ -98,7 +98,7 @@ fn delete_keys_never_exposes_old_versions() {
         while !keys.is_empty() {
             keys = store.run(&DeleteKeys { keys, limit }).unwrap();
             let now = store.must_get("a", 100);
-            assert!(now == before || now.is_none(), "limit {limit}: {now:?}");
+            assert!(now == before || now.is_none(), "an old version became visible with limit {limit}: {now:?}");
         }
         assert_eq!(store.all().len(), 1, "only the rollback record of c should remain");
     }

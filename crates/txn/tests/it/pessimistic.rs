@@ -322,7 +322,8 @@ fn assertion_level_controls_checks() {
     exist.mutations[0].key = bytes("none");
     let error = store.must_fail_prewrite(&exist);
     assert!(matches!(error, KeyError::AssertionFailed { existing_commit_ts: TimeStamp(0), .. }));
-    // A rollback record takes precedence over a failed assertion.
+    // If the transaction was rolled back, the prewrite reports the rollback instead of the failed
+    // assertion.
     store.put_write("k", 10, &Write::rollback(ts(10), false));
     let reason = conflict_of(store.must_fail_prewrite(&request(AssertionLevel::Strict, true))).0;
     assert_eq!(reason, ConflictReason::SelfRolledBack);

@@ -47,7 +47,8 @@ fn deleted() -> Store {
     store
 }
 
-/// TestEncodeKey
+/// A versioned key is the memcomparable key followed by the inverted timestamp. Ports TinyKV's
+/// `TestEncodeKey`.
 #[test]
 fn test_encode_key() {
     let encoded = Key::new(&[42][..]).at(TimeStamp(0));
@@ -57,7 +58,7 @@ fn test_encode_key() {
     );
 }
 
-/// TestPutLock4A
+/// `put_lock` writes the encoded lock to the `lock` column family. Ports TinyKV's `TestPutLock4A`.
 #[test]
 fn test_put_lock_4a() {
     let lock = Lock::new(LockKind::Put, &[16][..], ts(100), 100_000);
@@ -68,7 +69,8 @@ fn test_put_lock_4a() {
     assert_eq!(Lock::decode(&value).unwrap(), lock);
 }
 
-/// TestPutWrite4A
+/// `put_write` writes the record to the `write` column family at the commit timestamp. Ports
+/// TinyKV's `TestPutWrite4A`.
 #[test]
 fn test_put_write_4a() {
     let write = Write::new(WriteKind::Put, ts(0));
@@ -79,7 +81,8 @@ fn test_put_write_4a() {
     assert_eq!(Write::decode(&value).unwrap(), write);
 }
 
-/// TestPutValue4A
+/// `put_value` writes the value to the `default` column family at the start timestamp. Ports
+/// TinyKV's `TestPutValue4A`.
 #[test]
 fn test_put_value_4a() {
     let value = bytes([1, 1, 2, 3, 5, 8, 13]);
@@ -88,7 +91,8 @@ fn test_put_value_4a() {
     assert_eq!(put_of(only(changes)), (Cf::Default, key().at(ts(453_325_345)), value));
 }
 
-/// TestGetLock4A
+/// `load_lock` returns the lock of a locked key, and `None` for any other key. Ports TinyKV's
+/// `TestGetLock4A`.
 #[test]
 fn test_get_lock_4a() {
     let store = Store::new();
@@ -100,7 +104,7 @@ fn test_get_lock_4a() {
     assert_eq!(reader.load_lock(&Key::new(&[1, 2][..])).unwrap(), None);
 }
 
-/// TestDeleteLock4A
+/// `delete_lock` deletes the key from the `lock` column family. Ports TinyKV's `TestDeleteLock4A`.
 #[test]
 fn test_delete_lock_4a() {
     let mut changes = Changes::new();
@@ -109,7 +113,8 @@ fn test_delete_lock_4a() {
     assert_eq!(only(changes), Modify::Delete { cf: Cf::Lock, key: stored });
 }
 
-/// TestDeleteValue4A
+/// `delete_value` deletes the versioned key from the `default` column family. Ports TinyKV's
+/// `TestDeleteValue4A`.
 #[test]
 fn test_delete_value_4a() {
     let mut changes = Changes::new();
@@ -118,7 +123,7 @@ fn test_delete_value_4a() {
     assert_eq!(only(changes), Modify::Delete { cf: Cf::Default, key: stored });
 }
 
-/// TestGetValueSimple4A
+/// A read above the commit timestamp returns the value. Ports TinyKV's `TestGetValueSimple4A`.
 #[test]
 fn test_get_value_simple_4a() {
     let store = Store::new();
@@ -126,7 +131,7 @@ fn test_get_value_simple_4a() {
     assert_eq!(get(&store, KEY, 43), Some(bytes([1, 1, 2, 3, 5, 8, 13])));
 }
 
-/// TestGetValueMissing4A
+/// A read of a key that was never written returns `None`. Ports TinyKV's `TestGetValueMissing4A`.
 #[test]
 fn test_get_value_missing_4a() {
     let store = Store::new();
@@ -134,7 +139,7 @@ fn test_get_value_missing_4a() {
     assert_eq!(get(&store, [16, 241], 43), None);
 }
 
-/// TestGetValueTooEarly4A
+/// A read below the commit timestamp returns `None`. Ports TinyKV's `TestGetValueTooEarly4A`.
 #[test]
 fn test_get_value_too_early_4a() {
     let store = Store::new();
@@ -142,31 +147,36 @@ fn test_get_value_too_early_4a() {
     assert_eq!(get(&store, KEY, 41), None);
 }
 
-/// TestGetValueOverwritten4A
+/// A read at the commit timestamp of an overwrite returns the new value. Ports TinyKV's
+/// `TestGetValueOverwritten4A`.
 #[test]
 fn test_get_value_overwritten_4a() {
     assert_eq!(get(&two_versions(), KEY, 52), Some(bytes([255, 0, 255])));
 }
 
-/// TestGetValueNotOverwritten4A
+/// A read below the commit timestamp of an overwrite returns the old value. Ports TinyKV's
+/// `TestGetValueNotOverwritten4A`.
 #[test]
 fn test_get_value_not_overwritten_4a() {
     assert_eq!(get(&two_versions(), KEY, 50), Some(bytes([1, 1, 2, 3, 5, 8, 13])));
 }
 
-/// TestGetValueDeleted4A
+/// A read above the commit timestamp of a delete returns `None`. Ports TinyKV's
+/// `TestGetValueDeleted4A`.
 #[test]
 fn test_get_value_deleted_4a() {
     assert_eq!(get(&deleted(), KEY, 60), None);
 }
 
-/// TestGetValueNotDeleted4A
+/// A read below the commit timestamp of a delete returns the old value. Ports TinyKV's
+/// `TestGetValueNotDeleted4A`.
 #[test]
 fn test_get_value_not_deleted_4a() {
     assert_eq!(get(&deleted(), KEY, 45), Some(bytes([1, 1, 2, 3, 5, 8, 13])));
 }
 
-/// TestCurrentWrite4A
+/// `txn_record` finds a transaction's write record by its start timestamp. Ports TinyKV's
+/// `TestCurrentWrite4A`.
 #[test]
 fn test_current_write_4a() {
     let store = two_versions();
@@ -183,7 +193,8 @@ fn test_current_write_4a() {
     assert_eq!(reader.txn_record(&key(), ts(41)).unwrap(), none);
 }
 
-/// TestMostRecentWrite4A
+/// `seek_write` at the maximum timestamp returns the key's newest write record. Ports TinyKV's
+/// `TestMostRecentWrite4A`.
 #[test]
 fn test_most_recent_write_4a() {
     let newest = |store: &Store, key: &[u8]| {

@@ -1,11 +1,11 @@
 //! Ports of the TinyKV course's project 4B tests for KvGet, KvPrewrite and KvCommit. As in the
-//! course, a command may only modify keys that it has latched, which `Store::evaluate` checks.
+//! course, a command may only modify keys that it has latched. `Store::evaluate` checks this rule.
 //!
 //! This crate differs from the course in two ways. Values of up to 255 bytes are stored inline in
 //! the lock and the write record, and locks are stored under the memcomparable key.
 //!
-//! The course also expects a commit of a key that was never prewritten to succeed. The
-//! `missing_is_success` flag enables that, because TiKV clients expect an error.
+//! The course also expects a commit to succeed for a key that was never prewritten. TiKV clients
+//! expect an error in that case, so these tests set the `missing_is_success` flag.
 
 use engine::ColumnFamily;
 use txn::{
@@ -22,7 +22,7 @@ fn commit(store: &mut Store, start_ts: u64, commit_ts: u64, keys: &[&[u8]]) -> R
     store.run(&Commit { keys, start_ts, commit_ts, missing_is_success: true }).map(|_| ())
 }
 
-/// TestGetValue4B
+/// A read at the maximum timestamp returns the committed value. Ports TinyKV's `TestGetValue4B`.
 #[test]
 fn test_get_value_4b() {
     let store = Store::new();
@@ -30,7 +30,7 @@ fn test_get_value_4b() {
     assert_eq!(store.must_get([99], TimeStamp::MAX.0), Some(bytes([42])));
 }
 
-/// TestGetValueTs4B
+/// Repeated reads at the same timestamp return the same value. Ports TinyKV's `TestGetValueTs4B`.
 #[test]
 fn test_get_value_ts_4b() {
     let store = Store::new();
@@ -40,13 +40,13 @@ fn test_get_value_ts_4b() {
     }
 }
 
-/// TestGetEmpty4B
+/// A read on an empty store returns `None`. Ports TinyKV's `TestGetEmpty4B`.
 #[test]
 fn test_get_empty_4b() {
     assert_eq!(Store::new().must_get([100], TimeStamp::MAX.0), None);
 }
 
-/// TestGetNone4B
+/// A read of a missing key does not return a neighbouring key. Ports TinyKV's `TestGetNone4B`.
 #[test]
 fn test_get_none_4b() {
     let store = Store::new();
@@ -55,7 +55,7 @@ fn test_get_none_4b() {
     assert_eq!(store.must_get([100], TimeStamp::MAX.0), None);
 }
 
-/// TestGetVersions4B
+/// A read returns the newest version at or below its timestamp. Ports TinyKV's `TestGetVersions4B`.
 #[test]
 fn test_get_versions_4b() {
     let store = Store::new();
@@ -78,7 +78,7 @@ fn test_get_versions_4b() {
     }
 }
 
-/// TestGetDeleted4B
+/// A deleted key is absent until it is written again. Ports TinyKV's `TestGetDeleted4B`.
 #[test]
 fn test_get_deleted_4b() {
     let store = Store::new();
@@ -101,7 +101,8 @@ fn test_get_deleted_4b() {
     }
 }
 
-/// TestGetLocked4B
+/// A lock blocks reads above its start timestamp, but not reads below it. Ports TinyKV's
+/// `TestGetLocked4B`.
 #[test]
 fn test_get_locked_4b() {
     let store = Store::new();
@@ -115,7 +116,7 @@ fn test_get_locked_4b() {
     assert_eq!(lock.start_ts, ts(200));
 }
 
-/// TestEmptyPrewrite4B
+/// A prewrite without mutations succeeds and writes nothing. Ports TinyKV's `TestEmptyPrewrite4B`.
 #[test]
 fn test_empty_prewrite_4b() {
     let mut store = Store::new();
@@ -124,7 +125,7 @@ fn test_empty_prewrite_4b() {
     assert_eq!(store.all(), []);
 }
 
-/// TestSinglePrewrite4B
+/// A prewrite of one key writes a lock that holds the value. Ports TinyKV's `TestSinglePrewrite4B`.
 #[test]
 fn test_single_prewrite_4b() {
     let mut store = Store::new();
@@ -139,7 +140,8 @@ fn test_single_prewrite_4b() {
     assert_eq!(store.len(ColumnFamily::Lock), 1);
 }
 
-/// TestPrewriteLocked4B
+/// A prewrite fails on a key that another transaction has locked. Ports TinyKV's
+/// `TestPrewriteLocked4B`.
 #[test]
 fn test_prewrite_locked_4b() {
     let mut store = Store::new();
@@ -149,7 +151,8 @@ fn test_prewrite_locked_4b() {
     assert_eq!(store.lock([3]).unwrap().short_value, Some(bytes([42])));
 }
 
-/// TestPrewriteWritten4B
+/// A prewrite fails with a write conflict if the key has a commit above the start timestamp. Ports
+/// TinyKV's `TestPrewriteWritten4B`.
 #[test]
 fn test_prewrite_written_4b() {
     let mut store = Store::new();
@@ -169,7 +172,8 @@ fn test_prewrite_written_4b() {
     assert_eq!((store.len(ColumnFamily::Default), store.len(ColumnFamily::Lock)), (1, 0));
 }
 
-/// TestPrewriteWrittenNoConflict4B
+/// A prewrite succeeds if the key's last commit is below the start timestamp. Ports TinyKV's
+/// `TestPrewriteWrittenNoConflict4B`.
 #[test]
 fn test_prewrite_written_no_conflict_4b() {
     let mut store = Store::new();
@@ -179,7 +183,7 @@ fn test_prewrite_written_no_conflict_4b() {
     assert_eq!(store.lock([3]).unwrap().short_value, Some(bytes([42])));
 }
 
-/// TestMultiplePrewrites4B
+/// Two transactions can prewrite different keys. Ports TinyKV's `TestMultiplePrewrites4B`.
 #[test]
 fn test_multiple_prewrites_4b() {
     let mut store = Store::new();
@@ -193,7 +197,8 @@ fn test_multiple_prewrites_4b() {
     assert_eq!(store.lock([4]), Some(lock(4, 101, 53)));
 }
 
-/// TestPrewriteOverwrite4B
+/// If a prewrite has two mutations for one key, the last mutation wins. Ports TinyKV's
+/// `TestPrewriteOverwrite4B`.
 #[test]
 fn test_prewrite_overwrite_4b() {
     let mut store = Store::new();
@@ -202,7 +207,8 @@ fn test_prewrite_overwrite_4b() {
     assert_eq!(store.all().len(), 1);
 }
 
-/// TestPrewriteMultiple4B
+/// A prewrite of several mutations writes one lock per distinct key. Ports TinyKV's
+/// `TestPrewriteMultiple4B`.
 #[test]
 fn test_prewrite_multiple_4b() {
     let mut store = Store::new();
@@ -223,7 +229,7 @@ fn test_prewrite_multiple_4b() {
     }
 }
 
-/// TestEmptyCommit4B
+/// A commit without keys succeeds and writes nothing. Ports TinyKV's `TestEmptyCommit4B`.
 #[test]
 fn test_empty_commit_4b() {
     let mut store = Store::new();
@@ -231,7 +237,7 @@ fn test_empty_commit_4b() {
     assert_eq!(store.all(), []);
 }
 
-/// TestSingleCommit4B
+/// A commit replaces the key's lock with a write record. Ports TinyKV's `TestSingleCommit4B`.
 #[test]
 fn test_single_commit_4b() {
     let mut store = Store::new();
@@ -243,7 +249,8 @@ fn test_single_commit_4b() {
     assert_eq!(store.all().len(), 2);
 }
 
-/// TestCommitOverwrite4B
+/// A commit adds a new version and keeps the older version readable. Ports TinyKV's
+/// `TestCommitOverwrite4B`.
 #[test]
 fn test_commit_overwrite_4b() {
     let mut store = Store::new();
@@ -256,7 +263,8 @@ fn test_commit_overwrite_4b() {
     assert_eq!(store.must_get([3], 110), Some(bytes([42])));
 }
 
-/// TestCommitMultipleKeys4B
+/// A commit of several keys does not touch the records of other transactions. Ports TinyKV's
+/// `TestCommitMultipleKeys4B`.
 #[test]
 fn test_commit_multiple_keys_4b() {
     let mut store = Store::new();
@@ -282,7 +290,7 @@ fn test_commit_multiple_keys_4b() {
     assert_eq!(after.len(), others.len());
 }
 
-/// TestRecommitKey4B
+/// A commit that lists a key twice writes a single record. Ports TinyKV's `TestRecommitKey4B`.
 #[test]
 fn test_recommit_key_4b() {
     let mut store = Store::new();
@@ -292,7 +300,8 @@ fn test_recommit_key_4b() {
     assert_eq!(store.write([3], 110), Some(Write::new(WriteKind::Put, ts(100))));
 }
 
-/// TestCommitConflictRollback4B
+/// A commit fails if the transaction was rolled back. Ports TinyKV's
+/// `TestCommitConflictRollback4B`.
 #[test]
 fn test_commit_conflict_rollback_4b() {
     let mut store = Store::new();
@@ -302,7 +311,8 @@ fn test_commit_conflict_rollback_4b() {
     assert_eq!(store.all(), before);
 }
 
-/// TestCommitConflictRace4B
+/// A commit fails if another transaction holds the key's lock. Ports TinyKV's
+/// `TestCommitConflictRace4B`.
 #[test]
 fn test_commit_conflict_race_4b() {
     let mut store = Store::new();
@@ -314,7 +324,7 @@ fn test_commit_conflict_race_4b() {
     assert_eq!(store.all(), before);
 }
 
-/// TestCommitConflictRepeat4B
+/// A repeated commit succeeds and changes nothing. Ports TinyKV's `TestCommitConflictRepeat4B`.
 #[test]
 fn test_commit_conflict_repeat_4b() {
     let mut store = Store::new();
@@ -324,7 +334,8 @@ fn test_commit_conflict_repeat_4b() {
     assert_eq!(store.all(), before);
 }
 
-/// TestCommitMissingPrewrite4B
+/// A commit of a key that was never prewritten succeeds only with `missing_is_success`. Ports
+/// TinyKV's `TestCommitMissingPrewrite4B`.
 #[test]
 fn test_commit_missing_prewrite_4b() {
     let mut store = Store::new();
@@ -336,8 +347,8 @@ fn test_commit_missing_prewrite_4b() {
     assert_eq!(key_error(store.run(&strict)), missing, "TiKV clients should get an error");
 }
 
-/// A short value is stored inline in the write record, and a long one in the `default` column
-/// family.
+/// A short value is stored inline in the write record, and a long value is stored in the `default`
+/// column family.
 #[test]
 fn committed_short_and_long_values_are_readable() {
     let mut store = Store::new();

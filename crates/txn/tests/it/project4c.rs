@@ -1,6 +1,6 @@
 //! Ports of the TinyKV course's project 4C tests for KvBatchRollback, KvCheckTxnStatus,
-//! KvResolveLock and KvScan. A command may only modify keys that it has latched, which
-//! `Store::evaluate` checks.
+//! KvResolveLock and KvScan. A command may only modify keys that it has latched. `Store::evaluate`
+//! checks this rule.
 
 use engine::ColumnFamily;
 use txn::{
@@ -41,7 +41,7 @@ fn resolve(store: &mut Store, start_ts: u64, commit_ts: u64) {
     store.run(&ResolveLocks { keys, txns: [(start_ts, commit_ts)].into() }).unwrap();
 }
 
-/// TestEmptyRollback4C
+/// A rollback without keys succeeds and writes nothing. Ports TinyKV's `TestEmptyRollback4C`.
 #[test]
 fn test_empty_rollback_4c() {
     let mut store = Store::new();
@@ -49,7 +49,8 @@ fn test_empty_rollback_4c() {
     assert_eq!(store.all(), []);
 }
 
-/// TestRollback4C
+/// A rollback removes the lock and the value, and writes a rollback record. Ports TinyKV's
+/// `TestRollback4C`.
 #[test]
 fn test_rollback_4c() {
     let mut store = Store::new();
@@ -60,7 +61,8 @@ fn test_rollback_4c() {
     assert_eq!(store.all().len(), 1);
 }
 
-/// TestRollbackDuplicateKeys4C
+/// A rollback that lists a key twice writes one record per distinct key. Ports TinyKV's
+/// `TestRollbackDuplicateKeys4C`.
 #[test]
 fn test_rollback_duplicate_keys_4c() {
     let mut store = Store::new();
@@ -73,7 +75,8 @@ fn test_rollback_duplicate_keys_4c() {
     assert_eq!(store.all().len(), 2);
 }
 
-/// TestRollbackMissingPrewrite4C
+/// A rollback writes a rollback record even if the key was never prewritten. Ports TinyKV's
+/// `TestRollbackMissingPrewrite4C`.
 #[test]
 fn test_rollback_missing_prewrite_4c() {
     let mut store = Store::new();
@@ -82,7 +85,8 @@ fn test_rollback_missing_prewrite_4c() {
     assert_eq!(store.all().len(), 1);
 }
 
-/// TestRollbackCommitted4C
+/// A rollback of a committed transaction fails and changes nothing. Ports TinyKV's
+/// `TestRollbackCommitted4C`.
 #[test]
 fn test_rollback_committed_4c() {
     let mut store = Store::new();
@@ -95,7 +99,7 @@ fn test_rollback_committed_4c() {
     assert_eq!(store.all(), before);
 }
 
-/// TestRollbackDuplicate4C
+/// A repeated rollback succeeds and changes nothing. Ports TinyKV's `TestRollbackDuplicate4C`.
 #[test]
 fn test_rollback_duplicate_4c() {
     let mut store = Store::new();
@@ -105,7 +109,8 @@ fn test_rollback_duplicate_4c() {
     assert_eq!(store.all(), before);
 }
 
-/// TestRollbackOtherTxn4C
+/// A rollback leaves another transaction's lock and value in place. Ports TinyKV's
+/// `TestRollbackOtherTxn4C`.
 #[test]
 fn test_rollback_other_txn_4c() {
     let mut store = Store::new();
@@ -116,7 +121,8 @@ fn test_rollback_other_txn_4c() {
     assert_eq!(store.write([3], 100), Some(Write::rollback(ts(100), false)));
 }
 
-/// TestCheckTxnStatusTtlExpired4C
+/// A status check rolls back a transaction whose lock has expired. Ports TinyKV's
+/// `TestCheckTxnStatusTtlExpired4C`.
 #[test]
 fn test_check_txn_status_ttl_expired_4c() {
     let mut store = Store::new();
@@ -130,7 +136,8 @@ fn test_check_txn_status_ttl_expired_4c() {
     assert_eq!(store.write([3], start_ts.0), Some(Write::rollback(start_ts, true)));
 }
 
-/// TestCheckTxnStatusTtlNotExpired4C
+/// A status check returns the TTL of an unexpired lock and changes nothing. Ports TinyKV's
+/// `TestCheckTxnStatusTtlNotExpired4C`.
 #[test]
 fn test_check_txn_status_ttl_not_expired_4c() {
     let mut store = Store::new();
@@ -144,7 +151,8 @@ fn test_check_txn_status_ttl_not_expired_4c() {
     assert_eq!(store.all(), before);
 }
 
-/// TestCheckTxnStatusRolledBack4C
+/// A status check reports an earlier rollback, and leaves another transaction's lock in place.
+/// Ports TinyKV's `TestCheckTxnStatusRolledBack4C`.
 #[test]
 fn test_check_txn_status_rolled_back_4c() {
     let mut store = Store::new();
@@ -157,7 +165,8 @@ fn test_check_txn_status_rolled_back_4c() {
     assert_eq!(store.all(), before);
 }
 
-/// TestCheckTxnStatusCommitted4C
+/// A status check returns the commit timestamp of a committed transaction. Ports TinyKV's
+/// `TestCheckTxnStatusCommitted4C`.
 #[test]
 fn test_check_txn_status_committed_4c() {
     let mut store = Store::new();
@@ -169,7 +178,8 @@ fn test_check_txn_status_committed_4c() {
     assert_eq!(store.all(), before);
 }
 
-/// TestCheckTxnStatusNoLockNoWrite4C
+/// A status check rolls back a transaction that has neither a lock nor a write record. Ports
+/// TinyKV's `TestCheckTxnStatusNoLockNoWrite4C`.
 #[test]
 fn test_check_txn_status_no_lock_no_write_4c() {
     let mut store = Store::new();
@@ -181,7 +191,7 @@ fn test_check_txn_status_no_lock_no_write_4c() {
     assert_eq!(store.all().len(), 1);
 }
 
-/// TestEmptyResolve4C
+/// Resolving locks on an empty store writes nothing. Ports TinyKV's `TestEmptyResolve4C`.
 #[test]
 fn test_empty_resolve_4c() {
     let mut store = Store::new();
@@ -198,7 +208,8 @@ fn three_locks() -> Store {
     store
 }
 
-/// TestResolveCommit4C
+/// Resolving with a commit timestamp commits only the given transaction's locks. Ports TinyKV's
+/// `TestResolveCommit4C`.
 #[test]
 fn test_resolve_commit_4c() {
     let mut store = three_locks();
@@ -211,7 +222,8 @@ fn test_resolve_commit_4c() {
     assert_eq!((store.len(ColumnFamily::Default), store.len(ColumnFamily::Lock)), (3, 1));
 }
 
-/// TestResolveRollback4C
+/// Resolving with a zero commit timestamp rolls back only the given transaction's locks. Ports
+/// TinyKV's `TestResolveRollback4C`.
 #[test]
 fn test_resolve_rollback_4c() {
     let mut store = three_locks();
@@ -224,8 +236,8 @@ fn test_resolve_rollback_4c() {
     assert_eq!((store.len(ColumnFamily::Default), store.len(ColumnFamily::Lock)), (1, 1));
 }
 
-/// Returns a store where transaction 100 has finished with the record `write`, and transaction 110
-/// still holds a lock.
+/// Returns a store where transaction 100 has finished and left the record `write` at timestamp `at`
+/// on two keys. Transaction 110 still holds a lock.
 fn ended(write: &Write, at: u64) -> Store {
     let store = Store::new();
     for key in [3, 7] {
@@ -236,7 +248,8 @@ fn ended(write: &Write, at: u64) -> Store {
     store
 }
 
-/// TestResolveCommitWritten4C
+/// Resolving a transaction that is already committed changes nothing. Ports TinyKV's
+/// `TestResolveCommitWritten4C`.
 #[test]
 fn test_resolve_commit_written_4c() {
     let mut store = ended(&Write::new(WriteKind::Put, ts(100)), 120);
@@ -245,7 +258,8 @@ fn test_resolve_commit_written_4c() {
     assert_eq!(store.all(), before);
 }
 
-/// TestResolveRollbackWritten4C
+/// Resolving a transaction that is already rolled back changes nothing. Ports TinyKV's
+/// `TestResolveRollbackWritten4C`.
 #[test]
 fn test_resolve_rollback_written_4c() {
     let mut store = ended(&Write::rollback(ts(100), false), 100);
@@ -273,7 +287,7 @@ fn scanned() -> Store {
     for (key, value) in visible {
         store.put_committed(key, 80, 99, [value]);
     }
-    // Writes that commit after 100. The first two started before 100.
+    // These writes commit after timestamp 100, although the first two started before it.
     store.put_committed([4, 45], 99, 101, [61]);
     store.put_committed([3, 45], 99, 101, [62]);
     store.put_committed([2], 101, 102, [63]);
@@ -292,19 +306,19 @@ fn scan(store: &Store, start: &[u8], limit: usize, version: u64) -> Vec<(Vec<u8>
         .collect()
 }
 
-/// TestScanEmpty4C
+/// A scan that starts after the last key returns nothing. Ports TinyKV's `TestScanEmpty4C`.
 #[test]
 fn test_scan_empty_4c() {
     assert_eq!(scan(&scanned(), &[200, 1], 10_000, 100), []);
 }
 
-/// TestScanLimitZero4C
+/// A scan with a limit of zero returns nothing. Ports TinyKV's `TestScanLimitZero4C`.
 #[test]
 fn test_scan_limit_zero_4c() {
     assert_eq!(scan(&scanned(), &[3], 0, 100), []);
 }
 
-/// TestScanAll4C
+/// A full scan returns all visible keys in order. Ports TinyKV's `TestScanAll4C`.
 #[test]
 fn test_scan_all_4c() {
     let pairs = scan(&scanned(), &[0], 10_000, 100);
@@ -314,7 +328,7 @@ fn test_scan_all_4c() {
     assert!(pairs.is_sorted());
 }
 
-/// TestScanLimit4C
+/// A scan stops at its limit. Ports TinyKV's `TestScanLimit4C`.
 #[test]
 fn test_scan_limit_4c() {
     let pairs = scan(&scanned(), &[2], 6, 100);
@@ -323,7 +337,7 @@ fn test_scan_limit_4c() {
     assert_eq!(pairs.last(), Some(&(vec![4], 52)));
 }
 
-/// TestScanDeleted4C
+/// A scan omits a deleted key until the key is written again. Ports TinyKV's `TestScanDeleted4C`.
 #[test]
 fn test_scan_deleted_4c() {
     let store = scanned();

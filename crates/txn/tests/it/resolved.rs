@@ -18,7 +18,7 @@ fn stored(start: &str, end: &str) -> KeyRange {
 }
 
 /// Runs `held_back` on two regions that are split at `m`. The second region is scanned only if
-/// `both` is set.
+/// `scan_second` is set.
 fn held(store: &Store, at: u64, both: bool) -> Vec<(KeyRange, TimeStamp)> {
     let regions = [(stored("", "m"), true), (stored("m", ""), both)];
     let region = |key: &[u8]| regions.iter().find(|(range, _)| range.contains(key)).cloned();
@@ -48,7 +48,8 @@ fn min_commit_ts_lets_resolved_ts_advance() {
     let request = Prewrite { use_async_commit: true, ..prewrite(50, vec![put("a", "1")]) };
     let response = store.run(&request).unwrap();
     assert_eq!(response.min_commit_ts, ts(71));
-    // The lock is found in memory until it is released, and in the snapshot after that.
+    // The lock is in the in-memory table until it is released. After that, it is found only in the
+    // snapshot.
     let open = |ts| store.memory.pending_locks(&KeyRange::all(), ts);
     assert_eq!(open(ts(70)), []);
     assert_eq!(open(ts(71)), [(Key::new("a").encoded().clone(), ts(70))]);
@@ -76,7 +77,8 @@ fn non_writing_locks_do_not_hold_back_resolved_ts() {
     assert_eq!(held(&store, ms(9).0, true), []);
 }
 
-/// The lock can be ignored, because its transaction will commit above the read timestamp.
+/// A stale read may ignore a lock, because the lock's transaction is known to commit above the read
+/// timestamp.
 #[test]
 fn stale_read_ignores_locks() {
     let mut store = Store::new();

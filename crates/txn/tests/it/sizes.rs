@@ -12,7 +12,7 @@ use types::{Bytes, Modify, limits};
 
 use crate::support::{Store, bytes, key_error, list, prewrite, put, ts};
 
-/// Runs and applies `command`, and checks that its size estimate is between half and all of the
+/// Runs and applies `command`, and checks that its size estimate is between 50% and 100% of the
 /// bytes written. Returns the estimate.
 fn check_size<C: Command>(store: &mut Store, command: &C) -> usize {
     let changes = store.evaluate(command).unwrap().changes;
@@ -65,7 +65,7 @@ fn responses_limit_total_lock_size() {
     let response = store.prewrite(&prewrite(20, mutations));
     let is_locked = |error: &KeyError| matches!(error, KeyError::Locked(_));
     assert!(response.errors.iter().all(is_locked));
-    assert!((100..200).contains(&response.errors.len()), "{} locks", response.errors.len());
+    assert!((100..200).contains(&response.errors.len()), "unexpected number of reported locks: {}", response.errors.len());
 
     // CheckSecondaryLocks must fail instead of truncating, because the client would treat a partial
     // list as complete.

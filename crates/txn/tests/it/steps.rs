@@ -116,7 +116,7 @@ fn get_cost_is_bounded_with_many_versions() {
         let many = get(&store, "many", version);
         assert!(
             many <= 5 * one,
-            "get at {version} took {many} steps, but {one} for a key with one version"
+            "get at {version} took {many} steps, compared with {one} for a key with one version"
         );
     }
     let gc = Gc { keys: list(["many"]), safe_point: ts(20_015), limit: 100 };
@@ -133,7 +133,7 @@ fn get_cost_is_bounded_with_many_versions() {
         let many = get(&store, "many", version);
         assert!(
             many <= 2 * one,
-            "get at {version} took {many} steps, but {one} for a key with one version"
+            "get at {version} took {many} steps, compared with {one} for a key with one version"
         );
     }
 }
@@ -144,9 +144,9 @@ fn scan_seeks_past_many_versions() {
     for reverse in [false, true] {
         let one = scan(&store, "one", reverse);
         let many = scan(&store, "many", reverse);
-        // The scan takes a few steps before it falls back to a seek, once to reach the version and
-        // once to leave the key.
-        assert!(many <= one + 20, "scan took {many} steps, but {one} for a key with one version");
+        // The scan takes a few steps before it falls back to a seek. This happens twice per key: to
+        // reach the visible version, and to move past the key.
+        assert!(many <= one + 20, "scan took {many} steps, compared with {one} for a key with one version");
     }
     while !store
         .run(&Gc { keys: list(["many"]), safe_point: ts(20_015), limit: 100 })

@@ -1,5 +1,5 @@
-//! Tests for subtle pitfalls ("traps") that make an almost correct Percolator implementation lose
-//! transactions. Each trap that applies to this crate has at least one test.
+//! Tests for subtle pitfalls that make an almost correct Percolator implementation lose
+//! transactions. The comment on each test states the rule that avoids the pitfall.
 
 use txn::{
     ConflictReason, KeyError, LastChange, Lock, LockKind, Read, ScanOptions, Write, WriteKind,
@@ -44,7 +44,8 @@ fn is_self_rolled_back(error: &KeyError) -> bool {
     matches!(error, KeyError::WriteConflict { reason: found, .. } if *found == reason)
 }
 
-/// Trap 1: a rollback record that decides a transaction must survive later rollbacks.
+/// A protected rollback record must survive when other transactions are later rolled back on the
+/// same key. Otherwise a late prewrite of the rolled-back transaction would succeed.
 #[test]
 fn late_prewrite_fails_after_other_rollbacks() {
     let mut store = Store::new();
@@ -56,13 +57,14 @@ fn late_prewrite_fails_after_other_rollbacks() {
     assert_eq!(store.write("k", 10), Some(Write::rollback(ts(10), true)));
     store.must_fail_prewrite(&prewrite(10, vec![put("k", "v")]));
     // A pessimistic prewrite skips the rollback records of other transactions, but must still find
-    // its own.
+    // the rollback record of its own transaction.
     let mut late = prewrite(10, vec![put("k", "v")]);
     (late.for_update_ts, late.is_retry) = (ts(10), true);
     assert!(is_self_rolled_back(&store.must_fail_prewrite(&late)));
 }
 
-/// Trap 2: a rollback must neither overwrite a commit record at the same timestamp nor be lost.
+/// A rollback record can have the same timestamp as another transaction's commit record. The commit
+/// must not be overwritten, and the rollback must not be lost.
 #[test]
 fn overlapped_rollback_is_flagged_in_commit_record() {
     let mut store = Store::new();
@@ -79,8 +81,8 @@ fn overlapped_rollback_is_flagged_in_commit_record() {
     assert_eq!((outcome.changes, outcome.response), (vec![], None));
 }
 
-/// Trap 2: an overlapped rollback is also recorded when a client aborts before its prewrite
-/// arrives.
+/// If a client aborts before its prewrite arrives, the rollback must block that prewrite even if it
+/// overlaps another transaction's commit record.
 #[test]
 fn overlapped_batch_rollback_blocks_late_prewrite() {
     let mut store = Store::new();
@@ -92,7 +94,8 @@ fn overlapped_batch_rollback_blocks_late_prewrite() {
     assert!(is_self_rolled_back(&store.must_fail_prewrite(&async_prewrite(20, &["k"]))));
 }
 
-/// Trap 2: a commit must preserve an earlier rollback record at its commit timestamp.
+/// A commit that replaces a rollback record at its commit timestamp must preserve the rollback as a
+/// flag.
 #[test]
 fn commit_preserves_overlapped_rollback() {
     let mut store = Store::new();
@@ -110,8 +113,8 @@ fn commit_preserves_overlapped_rollback() {
     assert!(is_self_rolled_back(&store.must_fail_prewrite(&prewrite(20, vec![put("k", "w")]))));
 }
 
-/// Trap 2: a lock does not need to track rollbacks below its `min_commit_ts`, because it cannot
-/// commit there.
+/// A lock does not need to track rollbacks below its `min_commit_ts`, because its transaction
+/// cannot commit at those timestamps.
 #[test]
 fn lock_ignores_rollback_below_min_commit_ts() {
     let mut store = Store::new();
@@ -121,8 +124,8 @@ fn lock_ignores_rollback_below_min_commit_ts() {
     assert_eq!(store.lock("k").unwrap().rollback_ts, []);
 }
 
-/// Trap 3: a rollback cannot resurrect a collected version, because GC is a replicated command that
-/// removes the same records on every replica.
+/// A rollback cannot resurrect a version that GC has removed, because GC is a replicated command
+/// that removes the same records on every replica.
 #[test]
 fn rollback_after_gc_does_not_resurrect_data() {
     let mut store = Store::new();
@@ -135,8 +138,8 @@ fn rollback_after_gc_does_not_resurrect_data() {
     assert_eq!(store.must_get("k", 100), None);
 }
 
-/// Trap 4: a command that reads or rolls back at a timestamp must raise `max_ts` before its
-/// snapshot is taken.
+/// A command that reads or rolls back at a timestamp must raise `max_ts` to that timestamp before
+/// its snapshot is taken.
 #[test]
 fn reading_and_rollback_commands_raise_max_ts() {
     let key = bytes("k");
@@ -159,8 +162,8 @@ fn reading_and_rollback_commands_raise_max_ts() {
     assert_eq!(pessimistic(7, 8, "k").raises_max_ts(), Some(ts(8)));
 }
 
-/// Traps 4 and 13: no transaction may commit at exactly the `for_update_ts` of a pessimistic lock
-/// that was lost.
+/// After a pessimistic lock is lost, another transaction must not commit at exactly the lock's
+/// `for_update_ts`. A duplicate lock request would not detect such a commit as a conflict.
 #[test]
 fn relocking_after_lost_lock_detects_async_commit() {
     let mut store = Store::new();
@@ -176,8 +179,8 @@ fn relocking_after_lost_lock_detects_async_commit() {
     assert!(matches!(key_error(again), KeyError::WriteConflict { .. }));
 }
 
-/// Trap 4: either the commit timestamp is above the read timestamp, or the reader encounters the
-/// lock.
+/// If an async commit races with a read, either the commit timestamp is above the read timestamp,
+/// or the reader encounters the lock.
 #[test]
 fn async_commit_exceeds_max_ts_and_blocks_later_reads() {
     let mut store = Store::new();
@@ -201,7 +204,7 @@ fn async_commit_exceeds_max_ts_and_blocks_later_reads() {
     assert!(matches!(key_error(store.get("k", 51)), KeyError::Locked(_)));
 }
 
-/// Trap 5: a command that computes a commit timestamp must make a new leader sync `max_ts` first.
+/// A new leader must sync `max_ts` before it runs a command that computes a commit timestamp.
 #[test]
 fn async_commit_and_one_pc_need_synced_max_ts() {
     let async_commit = async_prewrite(10, &["a", "b"]);
@@ -210,8 +213,8 @@ fn async_commit_and_one_pc_need_synced_max_ts() {
     assert!(async_commit.needs_max_ts() && one_pc.needs_max_ts() && !plain.needs_max_ts());
 }
 
-/// Trap 7: only the request flags select the commit protocol. A list of secondaries does not enable
-/// async commit.
+/// Only the request flags select the commit protocol. A list of secondaries does not enable async
+/// commit.
 #[test]
 fn prewrite_uses_requested_commit_protocol() {
     let mut store = Store::new();
@@ -229,8 +232,8 @@ fn prewrite_uses_requested_commit_protocol() {
     assert_eq!(store.must_get("f", 31), Some(bytes("v")));
 }
 
-/// Trap 7: if `max_commit_ts` cannot be met, the prewrite reports the fallback and writes ordinary
-/// 2PC locks.
+/// If the commit timestamp would exceed `max_commit_ts`, the prewrite reports a fallback and writes
+/// ordinary 2PC locks.
 #[test]
 fn prewrite_falls_back_above_max_commit_ts() {
     for try_one_pc in [false, true] {
@@ -244,13 +247,13 @@ fn prewrite_falls_back_above_max_commit_ts() {
         let lock = store.lock("a").unwrap();
         assert!(!lock.use_async_commit && lock.secondaries.is_empty());
         assert_eq!(lock.min_commit_ts, TimeStamp::ZERO);
-        // A retry without `max_commit_ts` still uses 2PC, because the existing locks do.
+        // A retry without `max_commit_ts` still uses 2PC, because the existing locks are 2PC locks.
         let again = Prewrite { max_commit_ts: TimeStamp::ZERO, ..request };
         assert_eq!(store.must_prewrite(&again), Default::default());
     }
 }
 
-/// Trap 8: a prewrite must be idempotent, because the client resends it if the response is lost.
+/// A prewrite must be idempotent, because the client resends it if the response is lost.
 #[test]
 fn retried_prewrite_returns_same_timestamp() {
     let mut store = Store::new();
@@ -273,7 +276,8 @@ fn retried_prewrite_returns_same_timestamp() {
     assert_eq!(store.must_prewrite(&async_prewrite(10, &["a", "b"])).min_commit_ts, ts(11));
 }
 
-/// Trap 9: a key that was locked but not changed must still cause write conflicts.
+/// A transaction that locks a key without changing it must still cause write conflicts for
+/// concurrent writers.
 #[test]
 fn lock_record_conflicts_with_writers_but_not_readers() {
     let mut store = Store::new();
@@ -294,7 +298,8 @@ fn lock_record_conflicts_with_writers_but_not_readers() {
     assert_eq!(pairs[0].as_ref().unwrap().value, bytes("v"));
 }
 
-/// Trap 10: a transaction's rollback record must block it even if newer versions exist.
+/// A rollback record must block its transaction's late requests, even if the key has newer
+/// versions.
 #[test]
 fn own_rollback_is_found_below_newer_versions() {
     let mut store = Store::new();
@@ -308,7 +313,7 @@ fn own_rollback_is_found_below_newer_versions() {
     assert!(matches!(key_error(late), KeyError::PessimisticLockRolledBack { .. }));
 }
 
-/// Trap 11: lock expiry depends only on the request's `current_ts`, not on the store's clock.
+/// Lock expiry depends only on the request's `current_ts`, not on the store's clock.
 #[test]
 fn lock_expiry_uses_request_timestamp() {
     let mut store = Store::new();
@@ -326,7 +331,7 @@ fn lock_expiry_uses_request_timestamp() {
     );
 }
 
-/// Trap 12: a reader may bypass a lock only if the pushed `min_commit_ts` is persisted.
+/// A reader may bypass a lock only if the pushed `min_commit_ts` is persisted.
 #[test]
 fn pushed_transaction_cannot_commit_below_reader() {
     let mut store = Store::new();
@@ -344,7 +349,7 @@ fn pushed_transaction_cannot_commit_below_reader() {
     store.run(&commit(10, 51, &["k"])).unwrap();
 }
 
-/// Trap 12: a lock with a zero `min_commit_ts` must not be pushed.
+/// A lock with a zero `min_commit_ts` must not be pushed.
 #[test]
 fn lock_without_min_commit_ts_is_not_pushed() {
     let mut store = Store::new();
@@ -355,8 +360,8 @@ fn lock_without_min_commit_ts_is_not_pushed() {
     assert_eq!((outcome.changes, outcome.response.action), (vec![], TxnAction::None));
 }
 
-/// Trap 13: a prewrite must verify that the pessimistic lock has the `for_update_ts` that the
-/// client expects.
+/// A prewrite must verify that the pessimistic lock has the `for_update_ts` that the client
+/// expects.
 #[test]
 fn prewrite_rejects_lock_with_unexpected_for_update_ts() {
     let mut store = Store::new();
@@ -370,8 +375,7 @@ fn prewrite_rejects_lock_with_unexpected_for_update_ts() {
     store.must_prewrite(&request);
 }
 
-/// Trap 14: a delayed pessimistic lock request must not lock a key for a transaction that has
-/// ended.
+/// A delayed pessimistic lock request must not lock a key for a transaction that has ended.
 #[test]
 fn stale_pessimistic_lock_request_is_rejected() {
     let mut store = Store::new();
@@ -387,9 +391,9 @@ fn stale_pessimistic_lock_request_is_rejected() {
     assert_eq!(store.lock("l").unwrap().kind, LockKind::Put);
 }
 
-/// Trap 14: a delayed prewrite of a key that needs no pessimistic lock must not lock it again. The
-/// new lock could never be resolved, because the transaction has already committed below that
-/// lock's `min_commit_ts`.
+/// A delayed prewrite must not lock a key again after its transaction has committed, even if the
+/// key skips the conflict check. The new lock could never be resolved, because its `min_commit_ts`
+/// would be above the transaction's commit timestamp.
 #[test]
 fn stale_unchecked_prewrite_does_not_relock() {
     let mut store = Store::new();
@@ -402,7 +406,7 @@ fn stale_unchecked_prewrite_does_not_relock() {
     assert_eq!(store.lock("k"), None);
 }
 
-/// Trap 15: a scan returns each lock in key order among the pairs, and counts it towards the limit.
+/// A scan returns each lock in key order among the pairs, and counts locks towards the limit.
 #[test]
 fn scan_returns_locks_in_key_order() {
     let mut store = Store::new();
@@ -422,7 +426,8 @@ fn scan_returns_locks_in_key_order() {
     assert_eq!(keys, [(bytes("a"), false), (bytes("b"), true), (bytes("c"), true)]);
 }
 
-/// The outcome of an async-commit transaction can only be determined from its secondaries.
+/// A status check must not roll back an expired async-commit lock, because the transaction's
+/// outcome depends on its secondaries.
 #[test]
 fn check_txn_status_does_not_expire_async_commit_lock() {
     let mut store = Store::new();

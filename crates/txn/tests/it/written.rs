@@ -27,8 +27,7 @@ fn lists_keys_with_pending_put_or_delete() {
 }
 
 proptest! {
-    /// The pairs at `since`, updated by reading the listed keys at `until`, must equal the pairs at
-    /// `until`.
+    /// Every key that is not listed must have the same value at `since` and at `until`.
     #[test]
     fn unlisted_keys_are_unchanged(
         records in proptest::collection::btree_map((0u8..6, 1u64..40), 0u8..4, 0..60),

@@ -99,7 +99,7 @@ fn lock_kind(kind: LockKind) -> &'static str {
     }
 }
 
-/// Formats a lock's primary key and those optional fields that are set.
+/// Formats a lock's primary key and any optional fields that are set.
 fn lock_details(info: &LockInfo) -> String {
     let mut out = format!(", primary {}", text(&info.primary));
     if info.ttl != 0 {

@@ -34,7 +34,8 @@ pub(crate) struct Client {
     pub is_pessimistic: bool,
     pub mode: Mode,
     pub max_commit_ts: u64,
-    /// One mutation per key. The first is the primary, and is never `CheckNotExists`.
+    /// The mutations, one per key. The first mutation is the primary, and is never
+    /// `CheckNotExists`.
     pub mutations: Vec<Mutation>,
     pub locked: BTreeMap<Bytes, Locked>,
     pub prewritten: BTreeSet<Bytes>,
@@ -61,7 +62,8 @@ impl Client {
         &self.mutations[0].key
     }
 
-    /// Returns the keys that the transaction locks, which excludes `CheckNotExists` keys.
+    /// Returns the keys that the transaction locks. Keys with a `CheckNotExists` mutation are not
+    /// locked.
     pub(crate) fn keys(&self) -> Vec<Bytes> {
         let writes = self.mutations.iter().filter(|m| m.op != MutationOp::CheckNotExists);
         writes.map(|mutation| mutation.key.clone()).collect()

@@ -57,14 +57,15 @@ impl Oracle {
         }
     }
 
-    /// Asserts that every client was told the true outcome, and that the preconditions of every
-    /// committed transaction held.
+    /// Asserts that the outcome reported to each client matches the store's records. For each
+    /// committed transaction, also asserts that its existence checks held and that it had no write
+    /// conflicts.
     pub(crate) fn check_clients(&self, clients: &[Client]) {
         for (index, client) in clients.iter().enumerate() {
             if let (Some(reported), Some(outcome)) = (client.reported, client.outcome) {
                 assert_eq!(
                     reported, outcome,
-                    "client {index} was told the wrong outcome: {client:#?}"
+                    "the outcome reported to client {index} does not match the store's records: {client:#?}"
                 );
             }
             let Some(Some(commit_ts)) = client.outcome else { continue };

@@ -35,8 +35,8 @@ pub(crate) struct Action {
 struct PendingPrewrite {
     changes: Vec<Modify>,
     response: PrewriteResponse,
-    /// The client to notify once the prewrite is applied, with its request. `None` if the response
-    /// is lost.
+    /// The index of the client to notify once the prewrite is applied, and the client's request.
+    /// `None` if the response is lost.
     requester: Option<(usize, Prewrite)>,
 }
 
@@ -80,7 +80,7 @@ impl World {
     }
 
     /// Runs a command. Applies the pending prewrite first, because a real command would wait for
-    /// its latches.
+    /// the prewrite's latches.
     fn run<C: Command>(&mut self, command: &C) -> Result<C::Response, Error> {
         self.apply_pending();
         self.store.run(command)
@@ -124,8 +124,8 @@ impl World {
                 0 => MutationOp::Del,
                 1 => MutationOp::Lock,
                 2 => MutationOp::Insert,
-                // Async commit cannot use `CheckNotExists`, because the locks alone decide the
-                // outcome even if the check fails.
+                // An async-commit transaction cannot use `CheckNotExists`. It would count as
+                // committed once all its locks exist, even if the check failed.
                 3 if !is_pessimistic && mode != Mode::Async => MutationOp::CheckNotExists,
                 _ => MutationOp::Put,
             };
@@ -271,8 +271,8 @@ impl World {
         }
     }
 
-    /// Makes a client commit its primary, or another of its keys if the transaction is already
-    /// committed.
+    /// Makes a client commit its primary. If the transaction is already committed, commits an
+    /// arbitrary key of the transaction instead.
     fn commit(&mut self, actor: usize, flags: u8) {
         let client = &self.clients[actor];
         let primary = client.primary().clone();
@@ -408,9 +408,9 @@ impl World {
         }
     }
 
-    /// Resolves the lock on `key` as another client would, by checking its primary and applying the
-    /// outcome. Returns `None` if there is no lock, or if the caller must wait because the primary
-    /// is not prewritten yet.
+    /// Resolves the lock on `key` as another client would: checks the status of the primary, and
+    /// commits or rolls back the lock accordingly. Returns `None` if there is no lock, or if the
+    /// caller must wait because the primary is not prewritten yet.
     fn resolve(&mut self, key: &Bytes, caller: TimeStamp, is_expired: bool) -> Option<TxnStatus> {
         self.apply_pending();
         let lock = self.store.lock(key)?;
@@ -530,7 +530,8 @@ impl World {
         }
     }
 
-    /// Resolves every transaction that started at or before `until`, and records its outcome.
+    /// Resolves every transaction that started at or before `until`, and stores each outcome in the
+    /// transaction's `Client`.
     fn resolve_all(&mut self, until: u64) {
         self.apply_pending();
         let filter = |lock: &Lock| lock.start_ts.0 <= until;
@@ -556,7 +557,7 @@ impl World {
     }
 
     /// Returns a transaction's commit timestamp according to its write records. Asserts that all
-    /// its keys agree.
+    /// its keys have the same outcome.
     fn outcome(&self, client: &Client) -> Option<u64> {
         let snapshot = self.store.snapshot();
         let mut reader = Reader::new(snapshot.as_ref());
@@ -592,7 +593,8 @@ impl World {
 enum Secondaries {
     /// The transaction fell back to 2PC.
     NotAsync,
-    /// The outcome is known. If the flag is set, all secondaries are locked and the timestamp is
-    /// their highest `min_commit_ts`. Otherwise it is the commit timestamp, or zero for a rollback.
+    /// The outcome is known. If the flag is true, all secondaries are locked and the timestamp is
+    /// their highest `min_commit_ts`. If the flag is false, the timestamp is the commit timestamp,
+    /// or zero for a rollback.
     Decided((TimeStamp, bool)),
 }

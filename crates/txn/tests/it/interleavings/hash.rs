@@ -1,4 +1,5 @@
-//! A fast hasher for small integers. A search hashes hundreds of millions of them.
+//! A fast hasher for small integers. Speed matters because a search hashes hundreds of millions of
+//! integers.
 
 use std::{collections::HashMap, hash::BuildHasherDefault, hash::Hasher};
 

@@ -60,7 +60,7 @@ impl World {
         self.check_reads(state, commit_timestamps)
     }
 
-    /// Checks that every client read the values committed at or before its start timestamp.
+    /// Checks that every client read the latest values committed at or before its start timestamp.
     fn check_reads(&self, state: &State, commit_timestamps: [Option<Ts>; 3]) -> Result<(), String> {
         for (reader, client) in state.clients.iter().enumerate() {
             for (key, seen) in client.seen.iter().enumerate() {

@@ -29,8 +29,9 @@ pub(crate) struct Plan {
     /// Sets `max_commit_ts` to just after the start timestamp, so that any later read forces a
     /// fallback to 2PC.
     pub(crate) has_tight_max_commit_ts: bool,
-    /// Takes a pessimistic lock on the primary before writing. The other keys are protected only if
-    /// all their writers lock the same primary.
+    /// Whether the transaction takes a pessimistic lock on its primary before writing. Its other
+    /// keys are not locked, so they are protected only if every transaction that writes them locks
+    /// the same primary.
     pub(crate) is_pessimistic: bool,
 }
 
@@ -75,13 +76,13 @@ const fn ring(modes: [Mode; 3]) -> [Plan; 3] {
 
 /// The named scenarios, each with three conflicting transactions.
 pub(crate) const SCENARIOS: &[(&str, [Plan; 3])] = &[
-    ("two phases", ring([TwoPhase; 3])),
-    ("asynchronous commit", ring([Async; 3])),
-    ("one phase", ring([OnePhase; 3])),
-    ("all kinds", ring([TwoPhase, Async, OnePhase])),
-    ("all kinds, the other way round", ring([OnePhase, Async, TwoPhase])),
+    ("2PC", ring([TwoPhase; 3])),
+    ("async commit", ring([Async; 3])),
+    ("1PC", ring([OnePhase; 3])),
+    ("mixed protocols", ring([TwoPhase, Async, OnePhase])),
+    ("mixed protocols, reversed", ring([OnePhase, Async, TwoPhase])),
     (
-        "commits that fall back",
+        "fallback to 2PC",
         [
             Plan::new(Async, &[], &[A, B]).tight_max_commit_ts(),
             Plan::new(OnePhase, &[B], &[B, C]).tight_max_commit_ts(),

@@ -1,8 +1,8 @@
 //! Executes requests against key states and memoizes the results.
 //!
 //! The search encounters the same few states of a key over and over. Each distinct state therefore
-//! gets an ID, and the result of each request on those IDs is cached. The real commands then run
-//! thousands of times instead of millions.
+//! gets an ID, and each request's result is cached by the IDs of its keys' states. As a result, the
+//! real commands run thousands of times instead of millions.
 
 use std::collections::HashMap;
 
@@ -58,8 +58,8 @@ pub(crate) enum Request {
         start: Ts,
         key: usize,
     },
-    /// A CheckTxnStatus from a client that encountered an expired lock. If that lock was
-    /// pessimistic, the client only wants it removed.
+    /// A CheckTxnStatus request from a client that encountered an expired lock. If that lock was
+    /// pessimistic, the client asks for its removal without a rollback record.
     CheckExpired {
         start: Ts,
         primary: usize,
@@ -71,7 +71,8 @@ pub(crate) enum Request {
         start: Ts,
         primary: usize,
     },
-    /// A CheckTxnStatus from a blocked reader, which pushes the lock's `min_commit_ts`.
+    /// A CheckTxnStatus request from a blocked reader. The request pushes the lock's
+    /// `min_commit_ts`.
     Push {
         start: Ts,
         primary: usize,
@@ -81,7 +82,7 @@ pub(crate) enum Request {
         start: Ts,
         key: usize,
     },
-    /// Resolves the lock on `key`. A zero `commit` rolls it back.
+    /// Resolves the lock on `key`. If `commit` is zero, the lock is rolled back.
     Resolve {
         start: Ts,
         commit: Ts,
@@ -103,16 +104,16 @@ pub(crate) enum Response {
     /// The transaction was rolled back, or must abort because of a write conflict.
     Aborted,
     /// The request needs a newer timestamp. Either a commit was below `min_commit_ts`, or a
-    /// pessimistic lock found a newer version.
+    /// pessimistic lock request found a newer version.
     Expired,
     /// The transaction's pessimistic lock is missing.
     Unlocked,
-    /// The lock still exists. Carries its async-commit flag and its `min_commit_ts`.
+    /// The lock still exists. The fields are the lock's async-commit flag and its `min_commit_ts`.
     InFlight {
         is_async: bool,
         min_commit: Ts,
     },
-    /// The lock was pushed, so the reader may bypass it.
+    /// The lock's `min_commit_ts` was pushed, so the reader may bypass the lock.
     Pushed,
     Done,
 }
@@ -169,7 +170,7 @@ pub(crate) struct Stores {
 
 impl Stores {
     pub(crate) fn new(plans: [Plan; 3]) -> Stores {
-        // State 0 is the empty key, in which every key starts.
+        // State 0 is a key without any records. Every key starts in this state.
         let state_ids = HashMap::from([(Vec::new(), 0)]);
         Stores { plans, states: vec![KeyState::default()], state_ids, outcomes: Map::default() }
     }

@@ -50,7 +50,9 @@ pub(crate) struct Client {
     is_aborting: bool,
     /// A bitmask of the transactions whose locks this client has pushed and may bypass.
     bypassed: u8,
-    /// For each key that the client has read, the transaction that wrote the value, if any.
+    /// The results of the client's reads, indexed by key. `None` means that the key has not been
+    /// read. Otherwise the entry holds the transaction that wrote the value, or `None` if the key
+    /// did not exist.
     pub(crate) seen: [Option<Option<u8>>; 3],
     /// The outcome reported to the application: the commit timestamp, or zero for an abort.
     pub(crate) reported: Option<Ts>,
@@ -186,7 +188,7 @@ impl World {
     /// Returns all possible next steps that change the state.
     ///
     /// # Errors
-    /// Returns an error if a resolver cannot make progress on a lock, which would then remain
+    /// Returns an error if a resolver cannot make progress on a lock. Such a lock would remain
     /// forever if its client crashed.
     pub(crate) fn steps(&mut self, state: &State) -> Result<Vec<(Step, State)>, String> {
         let mut steps = Vec::with_capacity(32);
@@ -282,7 +284,8 @@ impl World {
             }
             Phase::Commits => {
                 for &key in plan.writes {
-                    // Commit the primary first, because it decides the transaction.
+                    // Commit the primary first, because committing the primary commits the whole
+                    // transaction.
                     let is_due = client.reported.is_some() || key == plan.writes[0];
                     if !is_due || client.acked & 1 << key != 0 {
                         continue;
@@ -359,7 +362,7 @@ impl World {
             let (response, after) = self.send(state, key, request);
             steps.push((Step::LostResponse(request, response), after));
         }
-        // Only a 2PC client may abort during the prewrite. With async commit or 1PC, the
+        // Only a 2PC client may abort during the prewrite phase. With async commit or 1PC, the
         // transaction may already be committed.
         if client.phase == Phase::Prewrites && plan.mode == Mode::TwoPhase {
             let mut after = *state;
@@ -370,7 +373,8 @@ impl World {
         }
     }
 
-    /// Adds the steps of a resolver that has encountered a lock of `txn` and considers it expired.
+    /// Adds the steps of a resolver that has encountered a lock of `txn` and considers that lock
+    /// expired.
     fn resolver(&mut self, state: &State, txn: usize, steps: &mut Vec<(Step, State)>) {
         let (plan, found) = (self.plans[txn], state.resolvers[txn]);
         let start = state.clients[txn].start;
@@ -396,7 +400,8 @@ impl World {
                 }
             }
             // Cleanup can roll back a committed async-commit transaction that has secondaries, as
-            // it does in TiKV. Exclude that case.
+            // it does in TiKV. This is a known anomaly, so do not send Cleanup for such
+            // transactions.
             let is_decided_here = plan.mode == Mode::TwoPhase || plan.writes.len() == 1;
             if is_decided_here && plan.writes.iter().any(|key| lock(key).is_some()) {
                 requests.push((primary, Request::Cleanup { start, primary }));
@@ -471,8 +476,10 @@ fn handle_prewrite_response(plan: &Plan, client: &mut Client, keys: u8, response
         Response::Unlocked if plan.mode == Mode::TwoPhase => {
             (client.phase, client.reported, client.is_aborting) = (Phase::Finished, Some(0), true);
         }
-        // The outcome is unknown. Another transaction's lock may have caused the error, and a
-        // delayed prewrite can still succeed once that lock is released.
+        // With async commit or 1PC, this error does not prove that the transaction aborted. The
+        // store also returns the error while another transaction has locked the key. After that
+        // lock is released, a delayed duplicate of the prewrite can still succeed and commit the
+        // transaction. The client therefore reports no outcome.
         Response::Unlocked => client.phase = Phase::Finished,
         _ => {}
     }
