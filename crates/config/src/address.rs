@@ -1,5 +1,5 @@
-//! Normalizes the addresses in the configuration, and derives advertised addresses and those of
-//! additional servers in the same process.
+//! Normalizes the addresses in the configuration. Also derives the advertised addresses, and the
+//! addresses of additional servers in the same process.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -9,8 +9,8 @@ use super::Config;
 
 impl Config {
     /// Normalizes every address to `HOST:PORT`, stripping URL schemes and splitting strings that
-    /// hold several addresses. Malformed addresses, and `https` URLs without configured
-    /// certificates, are left unchanged for `validate.rs` to report.
+    /// hold several addresses. An invalid address is left unchanged for `validate.rs` to report. An
+    /// `https` URL is invalid if no certificates are configured.
     pub(super) fn normalize_addresses(&mut self) {
         let host_port = if self.security.ca_path.as_os_str().is_empty() {
             address::host_port
@@ -52,9 +52,9 @@ impl Config {
     }
 }
 
-/// Returns the bound address of a socket, but with the host name from the `listen` setting if it
-/// has one. Certificates are issued for the name, and the name may later resolve to a different IP
-/// address.
+/// Returns `bound` as a string. If the `listen` setting has a host name, that name replaces the IP
+/// address. The name is preferred because certificates are issued for it, and because it may later
+/// resolve to a different IP address.
 pub fn as_configured(listen: &str, bound: SocketAddr) -> String {
     match listen.parse::<Address>() {
         Ok(listen) if listen.host.parse::<IpAddr>().is_err() && !bound.ip().is_unspecified() => {
@@ -74,9 +74,9 @@ pub(crate) fn nth(addr: &str, nth: usize) -> String {
     }
 }
 
-/// Returns the address to advertise: `configured` (an `advertise-addr` setting) if it is set, and
-/// `bound` otherwise. Port 0 is replaced with the bound port. A wildcard host cannot be dialled, so
-/// it is replaced with the loopback address.
+/// Returns the address to advertise. This is `configured` (the value of an `advertise-addr`
+/// setting), or `bound` if `configured` is empty. Port 0 is replaced with the bound port. A
+/// wildcard host cannot be dialled, so it is replaced with the loopback address.
 pub fn advertised(configured: &str, bound: SocketAddr) -> String {
     let address = configured.parse().unwrap_or_else(|_| Address::from(bound));
     let port = if address.port == 0 { bound.port() } else { address.port };

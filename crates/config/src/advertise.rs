@@ -7,14 +7,14 @@ use super::{
     machine::{address_toward, likely_address, likely_ipv6_address},
 };
 
-/// Returns the address to advertise for a store that is bound to `bound`. The first of these that
-/// applies is used:
+/// Returns the address to advertise for a store that is bound to `bound`. The candidates, in order
+/// of preference, are:
 ///
 /// 1. `server.advertise-addr`, if set.
 /// 2. The listen address, unless it is a wildcard.
-/// 3. The source address of the route to the scheduler, since the other stores are likely on that
-///    network too.
-/// 4. The machine's primary address, e.g. if the scheduler is local.
+/// 3. The source address of the route to the scheduler, since the other stores are likely on the
+///    scheduler's network.
+/// 4. The machine's primary address, e.g. if the scheduler runs on the same machine.
 /// 5. The loopback address, if there is no network.
 pub async fn reachable_address(config: &Config, bound: SocketAddr) -> String {
     if !config.server.advertise_addr.is_empty() {

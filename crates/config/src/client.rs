@@ -1,4 +1,5 @@
-//! The subset of the settings that clients need. It can be read from a server's configuration file.
+//! The subset of the settings that clients need. Clients can read them from a server's
+//! configuration file.
 
 use super::{LoadError, SecuritySettings, Sources, load::merge};
 

@@ -1,11 +1,11 @@
-//! Startup errors and the causes of unrequested shutdowns.
+//! Startup errors, and the reasons for which a process shuts itself down.
 
 use std::io;
 
 use types::Code;
 
-/// A startup failure. The message says what failed. The error catalogue has the cause and a default
-/// remedy for its code.
+/// A startup failure. The message says what failed, and the code identifies the catalogue entry
+/// that has the cause and a default remedy.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct StartError {

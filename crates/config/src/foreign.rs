@@ -1,9 +1,9 @@
-//! Compatibility with TiKV and PD configuration files. Each of their settings is mapped to one of
-//! ours, ignored with a warning, or rejected.
+//! Compatibility with TiKV and PD configuration files. Each TiKV or PD setting is mapped to a
+//! tinykv setting, ignored with a warning, or rejected.
 //!
-//! Users bring their existing files, so a setting that TiKV or PD knows normally does not prevent
-//! startup. The exception is a setting that would be unsafe to ignore, such as an access
-//! restriction or a member list.
+//! Users should be able to reuse their existing files, so a valid TiKV or PD setting normally does
+//! not prevent startup. The exception is a setting that would be unsafe to ignore, such as an
+//! access restriction or a member list.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use types::{
 
 use super::{Input, Origin, Problem, SETTINGS, Setting, load::find};
 
-/// TiKV's name for `node.labels`. Its value is a table too.
+/// TiKV's name for `node.labels`. Under both names, the value is a table.
 pub(crate) const LABELS: &str = "server.labels";
 
-/// The setting that lists the certificate common names that TiKV and PD accept. PD's own template
-/// sets it while leaving the certificate paths empty.
+/// The TiKV and PD setting that lists the accepted certificate common names. PD's configuration
+/// template includes this setting even though the template does not enable TLS.
 pub(crate) const ALLOWED_NAMES: &str = "security.cert-allowed-cn";
 
 /// The result of translating a setting.
 pub(crate) enum Translation {
-    /// A tinykv setting, with the value converted to our format.
+    /// A tinykv setting, with the value converted to tinykv's format.
     Ours { setting: &'static Setting, input: Input },
     /// A value that TiKV or PD treats as unset.
     NotSet,
@@ -36,14 +36,14 @@ pub(crate) enum Translation {
     },
     /// An unsupported setting that would be unsafe to ignore.
     Rejected { message: String, remedy: String },
-    /// A name that none of tinykv, TiKV and PD knows.
+    /// A name that does not exist in tinykv, TiKV or PD.
     Unknown {
         /// The tinykv setting with the most similar name, if any.
         nearest: Option<&'static str>,
     },
 }
 
-/// Settings shared with PD for which PD treats an empty value or 0 as unset.
+/// Settings that also exist in PD, where an empty value or 0 selects the default.
 const DEFAULT_IF_EMPTY: &[&str] = &[
     "log.level",
     "log.format",
@@ -52,7 +52,8 @@ const DEFAULT_IF_EMPTY: &[&str] = &[
     "schedule.low-space-ratio",
 ];
 
-/// Timers that a store cannot run without. TiKV configuration files may set their interval to 0.
+/// The intervals of timers that cannot be disabled. TiKV configuration files may set them to 0,
+/// which is ignored with a warning.
 const ALWAYS_ON: &[&str] = &[
     "raftstore.pd-heartbeat-tick-interval",
     "raftstore.pd-store-heartbeat-tick-interval",
@@ -138,8 +139,8 @@ pub(crate) fn translate(name: &str, input: &Input) -> Translation {
     if names().any(|known| covers(known, name)) {
         return Translation::NoEffect { why: None };
     }
-    // Unknown names in some sections are accepted as TiKV's or PD's. Still report a near miss of
-    // one of our names as a typo.
+    // Some TiKV and PD sections accept any name, to allow for settings from later releases. Even in
+    // those sections, a name within one edit of a tinykv setting is reported as a typo.
     let mut sections = names().filter_map(|line| line.strip_suffix(".*"));
     let is_theirs = sections.any(|section| covers(section, name));
     match nearest(name) {
@@ -211,7 +212,7 @@ fn is_zero(input: &Input) -> bool {
     }
 }
 
-/// Returns true if `name` equals `known` or is nested under it.
+/// Returns true if `name` equals `parent` or is nested under it.
 fn covers(known: &str, name: &str) -> bool {
     name.strip_prefix(known).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
@@ -260,8 +261,8 @@ fn first_address(input: &Input) -> Input {
 /// instead of hundreds.
 #[derive(Default)]
 pub(crate) struct IgnoredSettings {
-    /// For each section, in order of appearance: its name, its first ignored setting, that
-    /// setting's origin, and the number of ignored settings.
+    /// One tuple per section, in order of appearance: the section name, the name and origin of the
+    /// section's first ignored setting, and the number of ignored settings.
     sections: Vec<(String, String, Origin, usize)>,
 }
 

@@ -1,16 +1,17 @@
 //! Server configuration. The `settings!` table below defines every setting with its default and its
 //! documentation.
 //!
-//! Sources override each other in this order: default, file, environment (`TINYKV_SECTION__KEY` and
-//! `LOG_LEVEL`), flag. [`load()`] merges them, records the [`Origin`] of each value, and reports
-//! all problems at once. It does no I/O: the caller passes in the file contents, the environment
-//! and the machine's properties.
+//! The sources, from lowest to highest precedence, are the defaults, the file, the environment
+//! (`TINYKV_SECTION__KEY` and `LOG_LEVEL`) and the flags. [`load()`] merges the sources, records
+//! the [`Origin`] of each value, and reports all problems at once. It does no I/O: the caller
+//! passes in the file contents, the environment and the machine's properties.
 //!
-//! A setting has TiKV's or PD's name if it has the same meaning there. Their names for our other
-//! settings are accepted as aliases. A TiKV or PD setting that has no effect in tinykv causes a
-//! warning. Any other unknown name is an error that suggests the closest match.
+//! A setting that means the same as in TiKV or PD normally has the same name. Where the names
+//! differ, the TiKV or PD name is accepted as an alias. A TiKV or PD setting that has no effect in
+//! tinykv causes a warning. Any other unknown name is an error, and the error suggests the closest
+//! known name.
 //!
-//! Every setting in the table has an effect.
+//! The table contains no placeholders: every setting in it has an effect.
 #![forbid(unsafe_code)]
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
@@ -122,16 +123,17 @@ settings! {
         /// subdirectory.
         data_dir "node.data-dir": PathBuf = PathBuf::from("./tinykv-data");
         /// The number of stores to run in this process. Each additional store gets its own
-        /// subdirectory and listens on the previous store's ports plus one. Port 0 still picks a
-        /// free port.
+        /// subdirectory and uses the next higher port numbers. If a port is set to 0, every store
+        /// picks a free port.
         stores "node.stores": usize = 1;
         /// The number of scheduler members to run in this process, all in the same cluster. Each
-        /// additional member gets its own subdirectory and listens on the previous member's port
-        /// plus one. Port 0 still picks a free port. More than one member is only useful for
-        /// testing, because they all fail together with the process.
+        /// additional member gets its own subdirectory and uses the next higher port number. If the
+        /// port is set to 0, every member picks a free port. Running several members in one process
+        /// is only useful for testing, because they all fail when the process does.
         schedulers "node.schedulers": usize = 1;
-        /// The name of this scheduler member, shown in member lists. It must be unique in the
-        /// cluster. If it is left at the default, each member that joins is assigned a unique name.
+        /// The name of this scheduler member, shown in member lists. Names must be unique in the
+        /// cluster. A member that joins with the default name is assigned a unique name
+        /// automatically.
         name "node.name": String = "tinykv".to_owned();
         /// The store's labels, such as its zone and host. See `replication.location-labels`.
         labels "node.labels": BTreeMap<String, String> = BTreeMap::new();
@@ -140,9 +142,9 @@ settings! {
     server: ServerSettings {
         /// The address on which the store listens for gRPC requests. Port 0 picks a free port.
         addr "server.addr": String = "127.0.0.1:20160".to_owned();
-        /// The address that clients and other nodes use to connect to this store. If empty,
-        /// `server.addr` is used. If that is a wildcard address, the store advertises the local IP
-        /// address through which it reaches the scheduler.
+        /// The address that clients and other nodes use to connect to this store. If empty, the
+        /// store advertises `server.addr`. If `server.addr` is a wildcard address such as 0.0.0.0,
+        /// the store instead advertises the local IP address that it uses to reach the scheduler.
         advertise_addr "server.advertise-addr": String = String::new();
         /// The address of the store's HTTP server, which serves metrics, health checks and status.
         /// If empty, the HTTP server is disabled.
@@ -150,48 +152,48 @@ settings! {
         /// The number of threads that serve network requests. 0 means half the number of CPUs.
         grpc_concurrency "server.grpc-concurrency": usize = 0;
         /// How long a store may spend transferring its region leaders to other stores when it shuts
-        /// down. It keeps serving requests during that time. With 0s the store stops immediately,
-        /// and the regions it led are unavailable until they elect new leaders.
+        /// down. The store keeps serving requests during that time. With 0s, the store stops
+        /// immediately, and the regions that it led are unavailable until they elect new leaders.
         graceful_shutdown_timeout "server.graceful-shutdown-timeout": Duration = Duration::from_secs(5);
         /// The time limit for a single read, such as a scan or a coprocessor request. A read that
         /// takes longer is aborted.
         end_point_request_max_handle_duration "server.end-point-request-max-handle-duration": Duration = Duration::from_secs(60);
         /// The total memory for responses (scans, batch reads and coprocessor results) that are
-        /// being built or sent. A response waits while the quota is exhausted, and is rejected if
-        /// it is larger than the entire quota. 0 derives the quota from `memory.limit`, typically
-        /// 10 to 20% of it.
+        /// being built or sent. While the quota is exhausted, new responses wait. A read fails if
+        /// its response is larger than the entire quota. With 0, the quota is derived from
+        /// `memory.limit`, and is typically 10 to 20% of that limit.
         end_point_memory_quota "server.end-point-memory-quota": ByteSize = ByteSize(0);
     }
-    /// The scheduler's addresses and membership, and how stores and clients find it.
+    /// The scheduler's addresses and membership, and how stores and clients find the scheduler.
     scheduler: SchedulerSettings {
         /// The address on which the scheduler listens for gRPC and HTTP requests. Port 0 picks a
         /// free port.
         addr "scheduler.addr": String = "127.0.0.1:2379".to_owned();
         /// The address that clients and stores use to connect to this scheduler member. If empty,
-        /// `scheduler.addr` is used. If that is a wildcard address, the scheduler advertises the IP
-        /// address of the machine's default route.
+        /// the member advertises `scheduler.addr`. If `scheduler.addr` is a wildcard address such
+        /// as 0.0.0.0, the member instead advertises the local IP address of the machine's default
+        /// route.
         advertise_addr "scheduler.advertise-addr": String = String::new();
-        /// The addresses of all initial scheduler members of a new cluster, including this one, in
-        /// any order. The cluster forms once a majority of them is running, including the member
-        /// whose address sorts first. If empty, this scheduler starts as the only member. A
-        /// scheduler that already has data uses the list only to find members whose addresses have
-        /// changed.
+        /// The addresses of all initial scheduler members of a new cluster, in any order. Include
+        /// this member's own address. The cluster forms once a majority of the members is running.
+        /// That majority must include the member whose address sorts first. If the list is empty,
+        /// this scheduler starts as the only member. On later starts, the list is used only to find
+        /// members whose addresses have changed.
         initial_cluster "scheduler.initial-cluster": Vec<String> = Vec::new();
-        /// The addresses of scheduler members of an existing cluster, which this scheduler joins if
-        /// it has no data. If empty, it starts a new cluster. Cannot be combined with
-        /// `scheduler.initial-cluster`. A scheduler that already has data uses the list only to
-        /// find members whose addresses have changed.
+        /// The addresses of scheduler members in an existing cluster. On its first start, this
+        /// scheduler joins that cluster. If the list is empty, the scheduler creates a new cluster
+        /// instead. On later starts, the list is used only to find members whose addresses have
+        /// changed. This setting cannot be combined with `scheduler.initial-cluster`.
         join "scheduler.join": Vec<String> = Vec::new();
-        /// The scheduler addresses that a store connects to if its own process runs no scheduler.
-        /// The command-line client also uses them.
+        /// The scheduler addresses that the command-line client connects to. A store also connects
+        /// to these addresses, unless a scheduler runs in the same process.
         endpoints "scheduler.endpoints": Vec<String> = vec!["127.0.0.1:2379".to_owned()];
     }
-    /// TLS and authorization. The certificate settings have TiKV's names, and PD's `cacert-path` is
-    /// an alias of `ca-path`. Once they are set, all connections are encrypted and every client
-    /// must present a certificate issued by the CA.
+    /// TLS and authorization. Once the certificate paths are set, all connections are encrypted and
+    /// every client must present a certificate issued by the CA. The path settings have the same
+    /// names as in TiKV. PD's `cacert-path` is accepted as an alias of `ca-path`.
     security: SecuritySettings {
-        /// The PEM file with the CA certificate. It may contain several CA certificates. The file
-        /// is reloaded when it changes.
+        /// The PEM file with one or more CA certificates. The file is reloaded when it changes.
         ca_path "security.ca-path": PathBuf = PathBuf::new();
         /// The PEM file with this node's certificate, issued by the CA. The file is reloaded when
         /// it changes.
@@ -202,18 +204,18 @@ settings! {
         /// A file that assigns roles to certificate names, with lines such as `"app" = "write"`. A
         /// key prefix after the role, as in `"app" = "write orders/"`, restricts access to keys
         /// with that prefix. The roles are `read`, `write`, `admin` and `peer`. Cluster nodes need
-        /// `peer`. Certificates that are not listed are rejected. If the path is empty, every
-        /// certificate issued by the CA has full access.
+        /// `peer`. A certificate whose name is not in the file is rejected. If no file is set,
+        /// every certificate issued by the CA has full access.
         roles_path "security.roles-path": PathBuf = PathBuf::new();
         /// Whether to accept plaintext connections in addition to TLS, and to fall back to
-        /// plaintext when connecting to nodes that do not have TLS yet. Enable it only while
-        /// migrating a cluster to TLS.
+        /// plaintext when connecting to nodes that do not have TLS yet. Enable this setting only
+        /// while migrating a cluster to TLS.
         accept_plain "security.accept-plain": bool = false;
     }
     /// Scheduling limits and store failure detection. The names and meanings are the same as in PD.
     schedule: ScheduleSettings {
-        /// How long a store may go without sending a heartbeat before the scheduler considers it
-        /// down and recreates its replicas on other stores.
+        /// How long a store may go without sending a heartbeat. After this time, the scheduler
+        /// considers the store down and recreates the store's replicas on other stores.
         max_store_down_time "schedule.max-store-down-time": Duration = Duration::from_secs(30 * 60);
         /// The maximum number of concurrent leader transfers for balancing. 0 disables leader
         /// balancing.
@@ -225,15 +227,16 @@ settings! {
         /// it has too few or too many replicas, or a replica on a store that is down or being
         /// removed. 0 disables repairs.
         replica_schedule_limit "schedule.replica-schedule-limit": usize = 64;
-        /// The per-store limit on concurrent snapshots. A store that is receiving or applying this
-        /// many gets no new replicas. While a store is sending this many, region balancing skips
-        /// the regions that it leads.
+        /// The maximum number of concurrent snapshots per store. The scheduler adds no replicas to
+        /// a store that is receiving or applying this many snapshots. If a store is sending this
+        /// many snapshots, region balancing skips the regions whose leader is on that store.
         max_snapshot_count "schedule.max-snapshot-count": usize = 4;
-        /// A store with this many pending peers (replicas that lag behind their leader) gets no new
-        /// replicas.
+        /// The maximum number of pending peers (replicas that lag behind their leader) per store.
+        /// The scheduler adds no replicas to a store that has reached this limit.
         max_pending_peer_count "schedule.max-pending-peer-count": usize = 16;
-        /// A store gets no new replicas once this fraction of its disk is used and less than 8GiB
-        /// is free.
+        /// The fraction of a store's disk that may be used before the store counts as low on space.
+        /// The scheduler adds no replicas to a store that is low on space. A store with at least
+        /// 8GiB free is never considered low on space.
         low_space_ratio "schedule.low-space-ratio": f64 = 0.8;
         /// Whether to replace a replica atomically with Raft joint consensus. If false, the new
         /// voter is added before the old one is removed, so the region briefly has an extra voter.
@@ -241,56 +244,57 @@ settings! {
     }
     /// The number of replicas and their placement.
     replication: ReplicationSettings {
-        /// The number of replicas of each region. The value is read only when the cluster is
-        /// created. To change it later, use `/pd/api/v1/config/replicate` in the scheduler's HTTP
-        /// API.
+        /// The number of replicas of each region. This setting is read only once, when the cluster
+        /// is created. To change the number later, use `/pd/api/v1/config/replicate` in the
+        /// scheduler's HTTP API.
         max_replicas "replication.max-replicas": usize = 3;
         /// The store labels (`node.labels`) that identify failure domains, from the largest domain
         /// to the smallest, such as `["zone", "host"]`. The scheduler spreads the replicas of each
-        /// region across as many domains as possible. If empty, each host in the stores' addresses
-        /// is a failure domain.
+        /// region across as many domains as possible. If the list is empty, stores whose addresses
+        /// have the same host form one failure domain.
         location_labels "replication.location-labels": Vec<String> = Vec::new();
-        /// One of `replication.location-labels`. The scheduler never places two replicas of a
-        /// region in the same failure domain at this level, even if the region then has too few
-        /// replicas. If empty, isolation is best effort.
+        /// The level of failure domain at which replicas must be isolated, such as `zone`. The
+        /// value must be one of `replication.location-labels`. The scheduler never places two
+        /// replicas of a region in the same domain at this level, even if the region then has too
+        /// few replicas. If empty, isolation is best effort.
         isolation_level "replication.isolation-level": String = String::new();
     }
     /// The storage engine, API mode and durability.
     storage: StorageSettings {
         /// The API mode, which is fixed when the cluster is created. `v1` stores either raw or
         /// transactional data, as decided by the first write. `v1ttl` stores raw data with TTLs.
-        /// `v2` stores both kinds in keyspaces, and supports TTLs on raw keys. A node without this
-        /// setting adopts the cluster's mode. If no scheduler member sets it, the first store
-        /// decides.
+        /// `v2` stores raw and transactional data in keyspaces, and supports TTLs on raw keys. A
+        /// node that omits this setting adopts the cluster's mode. If all scheduler members omit
+        /// it, the first store to join decides the mode.
         api "storage.api": ApiMode = ApiMode::V1;
         /// The storage engine: `fjall`, `rocksdb` (if compiled in) or `memory`. With `memory`, all
         /// data is lost when the process exits, including the state of a scheduler in the same
         /// process.
         engine "storage.engine": EngineKind = EngineKind::Fjall;
-        /// When a store acknowledges a write. With `always`, it first fsyncs the Raft log, so
-        /// acknowledged writes survive a power failure. With `os`, it skips the fsync and
-        /// acknowledges the write once it is in the operating system's page cache. That survives a
-        /// process crash, but a power failure or kernel crash can lose the acknowledged writes of
-        /// the last several seconds. Replication does not fully prevent this, because Raft assumes
-        /// that replicas never lose what they acknowledged. Use `os` only for data that you can
-        /// afford to lose.
+        /// When a store acknowledges a write. With `always`, the store first fsyncs the Raft log,
+        /// so acknowledged writes survive a power failure. With `os`, the store skips the fsync and
+        /// acknowledges the write once it is in the operating system's page cache. Writes then
+        /// survive a process crash, but a power failure or kernel crash can lose the acknowledged
+        /// writes of the last several seconds. Replication does not fully prevent this loss,
+        /// because Raft assumes that replicas never lose acknowledged writes. Use `os` only for
+        /// data that you can afford to lose.
         sync "storage.sync": SyncMode = SyncMode::Always;
-        /// How often a store scans for expired keys and deletes them. This only reclaims space:
-        /// reads never return expired keys.
+        /// How often a store scans for expired keys and deletes them. The scan only reclaims disk
+        /// space. Reads never return expired keys, even if the keys have not been deleted yet.
         ttl_check_poll_interval "storage.ttl-check-poll-interval": Duration = Duration::from_secs(12 * 3600);
     }
     /// The RocksDB engine. Applies only if `storage.engine` is `rocksdb`.
     rocksdb: RocksDbSettings {
         /// The maximum rate, in bytes per second, at which flushes and compactions write SST files.
-        /// Foreground writes share the disk with them, so the limit keeps write latency low on slow
-        /// disks. Raise it for fast disks. 0 means no limit.
+        /// The limit leaves disk bandwidth for foreground writes, and so keeps write latency low on
+        /// slow disks. Raise the limit for fast disks. 0 means no limit.
         rate_bytes_per_sec "rocksdb.rate-bytes-per-sec": ByteSize = ByteSize::mib(64);
     }
     /// The memory budget of the process.
     memory: MemorySettings {
         /// The total memory budget, which is divided among caches, write buffers, requests and
-        /// responses. `tinykv dev` defaults to 512MiB. Other commands default to a quarter of the
-        /// machine's memory or cgroup limit, but at least 128MiB and at most 8GiB.
+        /// responses. For `tinykv dev`, the default is 512MiB. For other commands, the default is a
+        /// quarter of the machine's memory or cgroup limit (minimum 128MiB, maximum 8GiB).
         limit "memory.limit": ByteSize = ByteSize::mib(512);
     }
     /// Raft timing, log compaction and heartbeats to the scheduler.
@@ -306,9 +310,9 @@ settings! {
         raft_base_tick_interval "raftstore.raft-base-tick-interval": Duration = Duration::from_millis(100);
         /// The number of Raft ticks between heartbeats from a region leader to its followers.
         raft_heartbeat_ticks "raftstore.raft-heartbeat-ticks": usize = 2;
-        /// The number of Raft ticks without contact from the leader after which a follower starts
-        /// an election. The actual timeout is randomized between this value and twice this value.
-        /// If only `raftstore.raft-heartbeat-ticks` is set, the default is four times that value.
+        /// The number of Raft ticks that a follower waits without hearing from the leader before it
+        /// starts an election. The actual timeout is randomized between this value and twice this
+        /// value. The default is four times `raftstore.raft-heartbeat-ticks`.
         raft_election_timeout_ticks "raftstore.raft-election-timeout-ticks": usize = 8;
         /// How often a store checks whether the Raft logs of its regions need compaction.
         raft_log_gc_tick_interval "raftstore.raft-log-gc-tick-interval": Duration = Duration::from_secs(3);
@@ -323,25 +327,24 @@ settings! {
     }
     /// Region split thresholds.
     coprocessor: CoprocessorSettings {
-        /// A region is split when it grows beyond this size. If only
-        /// `coprocessor.region-split-size` is set, the default is 1.5 times that value.
+        /// A region is split when it grows beyond this size. The default is 1.5 times
+        /// `coprocessor.region-split-size`.
         region_max_size "coprocessor.region-max-size": ByteSize = ByteSize::mib(144);
-        /// The target size of the regions that a split produces. If only
-        /// `coprocessor.region-max-size` is set, the default is two thirds of that value.
+        /// The target size of the regions that a split produces. If you set
+        /// `coprocessor.region-max-size`, the default is two thirds of that size.
         region_split_size "coprocessor.region-split-size": ByteSize = ByteSize::mib(96);
-        /// A region is split when it holds more than this many keys. If only
-        /// `coprocessor.region-split-keys` or a size threshold is set, the default is 1.5 times
+        /// A region is split when it holds more than this many keys. The default is 1.5 times
         /// `coprocessor.region-split-keys`.
         region_max_keys "coprocessor.region-max-keys": usize = 1_440_000;
-        /// The target number of keys in the regions that a split produces. If only
-        /// `coprocessor.region-max-keys` is set, the default is two thirds of that value. If only
-        /// size thresholds are set, it is 10,000 keys per MiB of `coprocessor.region-split-size`.
+        /// The target number of keys in the regions that a split produces. The default is 10,000
+        /// keys per MiB of `coprocessor.region-split-size`. If you set
+        /// `coprocessor.region-max-keys`, the default is two thirds of that number instead.
         region_split_keys "coprocessor.region-split-keys": usize = 960_000;
     }
-    /// The thread pool for long-running reads. Its threads have a lower priority than all others.
+    /// The thread pool for long-running reads. The pool's threads have a lower priority than all
+    /// other threads in the process.
     readpool: ReadPoolSettings {
-        /// The number of threads in the read pool. At least two are started. 0 means the number of
-        /// CPUs plus one.
+        /// The number of threads in the read pool (minimum 2). 0 means the number of CPUs plus one.
         max_thread_count "readpool.unified.max-thread-count": usize = 0;
         /// The maximum number of queued reads per read pool thread. Further reads are rejected with
         /// a "server is busy" error.
@@ -350,37 +353,38 @@ settings! {
     /// MVCC garbage collection of transactional data.
     gc: GcSettings {
         /// How often a store polls the scheduler for the GC safe point. When the safe point
-        /// advances, the store deletes the MVCC versions that no read at or above it can see.
+        /// advances, the store deletes the MVCC versions that are no longer visible to reads at or
+        /// after the safe point.
         poll_safe_point_interval "gc.poll-safe-point-interval": Duration = Duration::from_secs(10);
     }
-    /// The resolved timestamp, up to which a replica has all committed writes and can serve stale
-    /// reads.
+    /// The resolved timestamp. A replica has all committed writes up to this timestamp, and can
+    /// therefore serve stale reads up to it.
     resolved_ts: ResolvedTsSettings {
         /// How often region leaders advance the resolved timestamp. Any replica can serve a stale
-        /// read whose timestamp is at least a few intervals old. 0s disables the resolved
-        /// timestamp, so that only leaders serve stale reads.
+        /// read whose timestamp is at least a few of these intervals in the past. 0s disables the
+        /// resolved timestamp, so that only leaders serve stale reads.
         advance_ts_interval "resolved-ts.advance-ts-interval": Duration = Duration::from_secs(1);
     }
     /// Options for cases in which TiKV clients and TinyKV course clients expect different
     /// behaviour.
     compat: CompatSettings {
         /// How the `tinykvpb` service handles a commit of a key that was never prewritten. If
-        /// false, it returns an error, as TiKV does. If true, it returns success, as the tests of
-        /// the TinyKV course expect. The `tikvpb` service always returns an error.
+        /// false, the commit fails, as in TiKV. If true, the commit succeeds, as the tests of the
+        /// TinyKV course expect. In the `tikvpb` service, the commit always fails.
         tinykv_commit_missing "compat.tinykv-commit-missing": bool = false;
     }
     /// Logging.
     log: LogSettings {
-        /// The minimum log level: `trace`, `debug`, `info`, `warn`, `error` or `off`. `tinykv dev`
-        /// defaults to `warn`.
+        /// The minimum log level: `trace`, `debug`, `info`, `warn`, `error` or `off`. For
+        /// `tinykv dev`, the default is `warn`.
         level "log.level": LogLevel = LogLevel::Info;
         /// The log format: `text`, `json`, or `tikv` for tools that parse TiKV's logs.
         format "log.format": LogFormat = LogFormat::Text;
-        /// The file that logs are appended to. If empty, logs go to standard error. SIGHUP reopens
-        /// the file, for use with tools such as logrotate.
+        /// The file that logs are appended to. If empty, logs go to standard error. On SIGHUP, the
+        /// process reopens the file, which supports tools such as logrotate.
         file "log.file": PathBuf = PathBuf::new();
-        /// The size at which the log file is rotated. The old file is renamed with a timestamp. 0
-        /// disables rotation.
+        /// The size at which the log file is rotated. Rotation adds a timestamp to the name of the
+        /// old file. 0 disables rotation.
         max_size "log.max-size": ByteSize = ByteSize::mib(300);
         /// The number of rotated log files to keep. 0 keeps all of them.
         max_backups "log.max-backups": usize = 10;
@@ -442,8 +446,9 @@ impl Config {
 }
 
 impl ReadPoolSettings {
-    /// Returns the number of read pool threads: the configured value or `processors + 1`, but at
-    /// least 2. Long-running tasks may occupy all threads but one.
+    /// Returns the number of read pool threads (minimum 2): the configured value, or `cpus + 1` if
+    /// the setting is 0. The minimum is needed because long-running tasks must leave one thread
+    /// free.
     pub fn threads(&self, processors: usize) -> usize {
         if self.max_thread_count == 0 { processors + 1 } else { self.max_thread_count }.max(2)
     }
@@ -466,8 +471,8 @@ impl Config {
 }
 
 impl ServerSettings {
-    /// Returns the number of network threads: the configured value, or else half of `processors`
-    /// but at least 1.
+    /// Returns the number of network threads: the configured value, or half of `cpus` (minimum 1)
+    /// if the setting is 0.
     pub fn threads(&self, processors: usize) -> usize {
         if self.grpc_concurrency == 0 { (processors / 2).max(1) } else { self.grpc_concurrency }
     }

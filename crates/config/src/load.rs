@@ -2,8 +2,8 @@
 //! every value.
 //!
 //! This module does no I/O: the caller reads the file and the environment. Loading continues after
-//! a problem, and the valid values of a source are still applied. That way, checks across settings
-//! see the values that the user intended.
+//! a problem, and the remaining valid values are still applied. Checks that compare several
+//! settings therefore see the values that the user intended.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
 
@@ -51,8 +51,8 @@ impl fmt::Display for Origin {
 pub enum ApiModeSource {
     /// `storage.api` is set. The process only joins a cluster with that mode.
     Setting,
-    /// `storage.api` is not set. The process adopts the cluster's mode, which the first store
-    /// chooses.
+    /// `storage.api` is not set. The process adopts the cluster's mode. In a new cluster, the first
+    /// store chooses the mode.
     Cluster,
 }
 
@@ -64,8 +64,8 @@ pub enum Base {
     /// A dedicated server, whose memory limit is derived from the machine's memory.
     Server,
     /// The TinyKV course binaries. Like `Server`, but with the course's default member name and an
-    /// ephemeral status port. The course runs several stores on one machine without configuring
-    /// that port.
+    /// ephemeral status port. The port must be ephemeral because the course runs several stores on
+    /// one machine and does not configure their status ports.
     Course,
 }
 
@@ -141,7 +141,8 @@ pub struct Sources {
     pub base: Base,
     /// The machine properties that some defaults depend on.
     pub machine: Machine,
-    /// The servers that the process will run. Only their listen addresses are validated.
+    /// The servers that the process will run. The listen addresses of other servers are not
+    /// validated.
     pub roles: Roles,
     /// The configuration file, if any.
     pub file: Option<File>,
@@ -205,13 +206,13 @@ impl Loaded {
 /// Merges the sources and validates the result.
 ///
 /// # Errors
-/// Returns all problems found in any source. No configuration is returned if there is one.
+/// Returns a [`LoadError`] that lists all errors in all sources.
 pub fn load(sources: Sources) -> Result<Loaded, LoadError> {
     let (machine, roles) = (sources.machine.clone(), sources.roles);
     merge(sources, |_| true).finish(&machine, roles)
 }
 
-/// Merges the sources, keeping only the settings for which `wanted` returns true.
+/// Merges the sources, keeping only the settings for which `is_included` returns true.
 pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
     let mut layers = Layers::new(sources.base, &sources.machine);
 
@@ -219,8 +220,8 @@ pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
         match file::entries(file) {
             Ok(mut entries) => {
                 entries.retain(|entry| wanted(&entry.name));
-                // Apply aliases first, so that tinykv's own name wins regardless of its position in
-                // the file.
+                // Apply aliases first. If the file sets a value under both names, tinykv's name
+                // then wins regardless of the order of the lines.
                 entries.sort_by_key(|entry| !foreign::is_alias(&entry.name));
                 for entry in entries {
                     layers.apply(&entry.name, &entry.input, Origin::File(entry.location));
@@ -229,7 +230,8 @@ pub(super) fn merge(sources: Sources, wanted: fn(&str) -> bool) -> Layers {
             Err(problems) => layers.errors.extend(problems),
         }
     }
-    // Sort by name for determinism. This also lets `TINYKV_LOG__LEVEL` override `LOG_LEVEL`.
+    // Sort by name for determinism. `TINYKV_LOG__LEVEL` sorts after `LOG_LEVEL`, and therefore
+    // overrides it.
     let mut environment = sources.environment;
     environment.sort_unstable();
     for (name, value) in environment {
@@ -294,7 +296,8 @@ pub(super) struct Layers {
     ignored: foreign::IgnoredSettings,
     /// The origin of TiKV's `storage.enable-ttl`, if it is enabled.
     time_to_live: Option<Origin>,
-    /// Problems with [`foreign::ALLOWED_NAMES`]. They become errors only if TLS is enabled.
+    /// Problems with the [`foreign::ALLOWED_NAMES`] setting. They become errors only if TLS is
+    /// enabled.
     allowed_names: Vec<Problem>,
 }
 
@@ -428,16 +431,16 @@ impl Layers {
             &mut self.config;
         let is_one_of_many = 1 < scheduler.initial_cluster.len() || !scheduler.join.is_empty();
         if is_one_of_many && !self.origins.contains_key("node.name") {
-            // The default name derived from the host name would clash between members on one
-            // machine.
+            // Discard the default name that was derived from the host name, because members on the
+            // same machine would all have that name.
             node.name = Config::default().node.name;
         }
         if let Some(origin) = self.time_to_live.take().filter(|_| storage.api == ApiMode::V1) {
             storage.api = ApiMode::V1Ttl;
             self.origins.insert("storage.api", origin);
         }
-        // The scheduler stops giving leaders and replicas to a store after twice this time without
-        // a heartbeat.
+        // The scheduler stops assigning leaders and replicas to a store that has sent no heartbeat
+        // for twice this interval.
         const STORE_HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(10);
         if STORE_HEARTBEAT_INTERVAL_MAX < raftstore.pd_store_heartbeat_tick_interval {
             raftstore.pd_store_heartbeat_tick_interval = STORE_HEARTBEAT_INTERVAL_MAX;
@@ -482,19 +485,21 @@ impl Layers {
         }
     }
 
-    /// Picks an address to advertise if the scheduler listens on a wildcard address and has no
-    /// `advertise-addr`. It uses the machine's primary address, or loopback if there is no network.
-    /// Port 0 is kept, and later replaced with the bound port.
+    /// Sets `scheduler.advertise-addr` if it is empty and the scheduler listens on a wildcard
+    /// address. The advertised host is the machine's primary IP address, or the loopback address if
+    /// there is no network. A listen port of 0 is copied as is, and is replaced with the actual
+    /// port after binding.
     ///
-    /// A store determines its address later, from its route to the scheduler.
+    /// Stores are not handled here. A store determines its address at startup, from its route to
+    /// the scheduler.
     fn detect_advertised(&mut self, machine: &Machine) {
         let scheduler = &mut self.config.scheduler;
         let Ok(listen) = scheduler.addr.parse::<Address>() else { return };
         if !listen.is_wildcard() || !scheduler.advertise_addr.is_empty() {
             return;
         }
-        // `[::]` accepts both address families. Advertise IPv6 if the other members use it or if
-        // there is no IPv4 address.
+        // A listener on `[::]` accepts both IPv4 and IPv6. Advertise the IPv6 address if the other
+        // members use IPv6 or if this machine has no IPv4 address.
         let is_ipv6 = listen.host.contains(':');
         let mut others = scheduler.initial_cluster.iter().chain(&scheduler.join);
         let ipv6 = machine.ipv6_address.filter(|_| is_ipv6);
@@ -515,7 +520,8 @@ impl Layers {
     }
 }
 
-/// Returns a quarter of `memory`, clamped. The rest is left for the page cache and other processes.
+/// Returns a quarter of `memory`, clamped to between 128 MiB and 8 GiB. The remaining memory is
+/// left for the page cache and other processes.
 fn default_memory_limit(memory: ByteSize) -> ByteSize {
     let quarter = memory.share(1, 4).bytes() >> 20;
     ByteSize::mib(quarter).clamp(ByteSize::mib(128), ByteSize::gib(8))

@@ -12,16 +12,16 @@ use std::{
 
 use super::ByteSize;
 
-/// The detected properties of this machine. In the default value, all of them are unknown.
+/// The detected properties of this machine. In `Machine::default()`, all properties are unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
     /// The memory available to this process.
     pub memory: Option<ByteSize>,
     /// Whether `memory` is a cgroup limit instead of the machine's total memory.
     pub is_memory_limited: bool,
-    /// The IPv4 address at which other machines can most likely reach this one.
+    /// The IPv4 address at which other machines can most likely reach this machine.
     pub address: Option<IpAddr>,
-    /// The IPv6 address at which other machines can most likely reach this one.
+    /// The IPv6 address at which other machines can most likely reach this machine.
     pub ipv6_address: Option<IpAddr>,
     /// The host name.
     pub hostname: Option<String>,
@@ -51,8 +51,8 @@ impl Machine {
     }
 }
 
-/// Returns the machine's primary IPv4 address: the source address of the default route or, if there
-/// is none, of the first network in the routing table.
+/// Returns the machine's primary IPv4 address, which is the source address of the default route.
+/// Without a default route, returns the source address for the first network in the routing table.
 pub(super) fn likely_address() -> Option<IpAddr> {
     // This documentation address (RFC 5737) is never on a local network, so it selects the default
     // route.
@@ -63,7 +63,7 @@ pub(super) fn likely_address() -> Option<IpAddr> {
 }
 
 /// Returns the source address of the default IPv6 route. Link-local addresses are skipped, because
-/// they are unusable without a zone id.
+/// they are unusable without a zone ID.
 pub(super) fn likely_ipv6_address() -> Option<IpAddr> {
     // A documentation address (RFC 3849), which selects the default route.
     const REMOTE: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
@@ -73,8 +73,8 @@ pub(super) fn likely_ipv6_address() -> Option<IpAddr> {
 
 /// Returns one address in each network listed in `/proc/net/route`.
 fn neighbours(routes: &str) -> impl Iterator<Item = Ipv4Addr> {
-    // The second column is the destination, as a hexadecimal integer whose native-endian bytes are
-    // the address.
+    // The second column is the destination network, printed as a hexadecimal `u32` in native byte
+    // order.
     let destinations = routes.lines().skip(1).filter_map(|line| line.split_whitespace().nth(1));
     let networks = destinations.filter_map(|text| u32::from_str_radix(text, 16).ok());
     networks.filter(|network| *network != 0).map(|network| {
@@ -96,8 +96,8 @@ pub(super) fn address_toward(remote: SocketAddr) -> Option<IpAddr> {
     (!address.is_loopback() && !address.is_unspecified()).then_some(address)
 }
 
-/// Returns the smaller of the machine's memory and the cgroup limit, and whether that is the cgroup
-/// limit.
+/// Returns the usable memory, which is the smaller of the machine's memory and the cgroup limit.
+/// The boolean is true if the cgroup limit is the smaller value.
 fn usable_memory(read: impl Fn(&Path) -> Option<String>) -> (Option<ByteSize>, bool) {
     let total = read(Path::new("/proc/meminfo")).as_deref().and_then(mem_total);
     let limit = cgroup_limit(&read).filter(|limit| total.is_none_or(|total| *limit < total));

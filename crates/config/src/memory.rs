@@ -9,12 +9,12 @@ use super::{ByteSize, MemorySettings};
 /// metadata.
 const PROCESS_BASELINE: ByteSize = ByteSize::mib(72);
 
-/// The memory for executing the largest request. It exists three times: as received, as a list of
-/// modifications, and as a Raft log entry.
+/// The memory needed to execute the largest possible request. The request is held in three copies:
+/// as received, as a list of modifications, and as a Raft log entry.
 const REQUEST: ByteSize = ByteSize(3 * limits::ENTRY_BYTES_MAX as u64);
 
-/// The memory that the allocator holds in partly used per-thread pages. It does not depend on the
-/// limit.
+/// The memory that the allocator holds in partly used per-thread pages. This overhead does not
+/// depend on `memory.limit`.
 const THREAD_PAGES: ByteSize = ByteSize::mib(16);
 
 /// The maximum SST size. Larger files do not improve performance.
@@ -28,35 +28,36 @@ const ROW_CACHE_MAX: ByteSize = ByteSize::mib(64);
 const RAFT_LOG_MAX: ByteSize = ByteSize::mib(32);
 const REQUESTS_MAX: ByteSize = ByteSize::mib(64);
 
-/// The memory reserved for the block cache before the row cache is sized, up to half of the cache
-/// budget.
+/// The part of the cache budget that is reserved for the block cache before the row cache is sized.
+/// At most half of the cache budget is reserved.
 const BLOCK_CACHE_RESERVED: ByteSize = ByteSize::mib(8);
 
-/// The minimum response quota, which ensures that the largest value can be read even with a small
-/// limit.
+/// The minimum response quota. It ensures that the largest value can be read even with a small
+/// `memory.limit`.
 const RESPONSES_MIN: ByteSize = ByteSize(2 * limits::VALUE_BYTES_MAX as u64);
 
-/// The minimum backlog, which is enough for about a hundred large calls to wait.
+/// The minimum size of the request backlog, enough for about a hundred large requests to wait.
 const BACKLOG_MIN: ByteSize = ByteSize::mib(24);
 
 impl MemorySettings {
     /// Returns the size of the engine's block cache. `stores` is the number of stores in the
-    /// process, each of which has this limit.
+    /// process, and `self.limit` is the limit of each store.
     pub fn block_cache(&self, stores: usize) -> ByteSize {
         ByteSize(self.caches(stores).0 - self.row_cache(stores).0)
     }
 
-    /// Returns the size of the row cache, which holds recently read key-value pairs. It has
-    /// priority over the block cache, because the OS page cache also holds blocks.
+    /// Returns the size of the row cache, which holds recently read key-value pairs. The row cache
+    /// gets its memory before the block cache does, because the OS page cache also holds blocks.
     pub fn row_cache(&self, stores: usize) -> ByteSize {
         let caches = self.caches(stores);
         let beside_blocks = ByteSize(caches.0.saturating_sub(BLOCK_CACHE_RESERVED.0));
         beside_blocks.max(caches.share(1, 2)).min(ROW_CACHE_MAX)
     }
 
-    /// Returns the combined size of both caches: 6/16 of the budget, minus the request quotas and
-    /// allocator overhead. The size is computed for the entire process and divided among its
-    /// stores, because the baseline and allocator overhead exist only once.
+    /// Returns the combined size of the block cache and the row cache: 6/16 of the budget, minus
+    /// the request quotas and allocator overhead. The size is computed for the entire process and
+    /// then divided among the stores, because the baseline and allocator overhead exist only once
+    /// per process.
     fn caches(&self, stores: usize) -> ByteSize {
         let stores = stores.max(1) as u64;
         let process = MemorySettings { limit: ByteSize(self.limit.0 * stores) };
@@ -70,15 +71,15 @@ impl MemorySettings {
         self.sixteenths(3)
     }
 
-    /// Returns the quota for large requests, held from before a request is read until its response
-    /// is ready. A single request may exceed it. The same amount is reserved again for decoded
-    /// requests.
+    /// Returns the memory quota for large requests. A request acquires its share before the server
+    /// reads it, and releases the share when the response is ready. A single request may exceed the
+    /// quota. The budget includes this amount a second time, for decoded requests.
     pub fn requests(&self) -> ByteSize {
         self.sixteenths(1).min(REQUESTS_MAX)
     }
 
-    /// Returns the memory for unary calls that are waiting for the request quota. It is only used
-    /// when the store is overloaded.
+    /// Returns the memory for unary calls that are waiting for the request quota. This memory is
+    /// only used when the store is overloaded.
     pub fn backlog(&self) -> ByteSize {
         self.sixteenths(2).max(BACKLOG_MIN)
     }
@@ -100,13 +101,13 @@ impl MemorySettings {
     }
 
     /// Returns the quota for writes that are waiting for the Raft log. A single write may exceed
-    /// it.
+    /// the quota.
     pub fn writes(&self) -> ByteSize {
         self.sixteenths(1).min(ByteSize(limits::WRITE_BYTES_WAITING_MAX as u64))
     }
 
     /// Returns the quota for queued Raft messages from other stores. A single message may exceed
-    /// it.
+    /// the quota.
     pub fn messages(&self) -> ByteSize {
         self.sixteenths(1).min(ByteSize(limits::RAFT_BYTES_WAITING_MAX as u64))
     }
@@ -116,8 +117,8 @@ impl MemorySettings {
         self.limit.share(1, 16).min(SST_SIZE_MAX)
     }
 
-    /// Returns the memory used by compactions. Each one buffers its output file and blocks from all
-    /// of its input files.
+    /// Returns the memory used by compactions. Each compaction buffers its output file, and some
+    /// blocks from each of its input files.
     fn compaction_memory(&self) -> u64 {
         2 * self.table().0 * self.compactions() as u64
     }

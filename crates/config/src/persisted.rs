@@ -1,8 +1,8 @@
 //! Restores settings from the data directory: the API mode, the engine, and the number of stores
-//! and scheduler members. Users do not have to repeat them on restart.
+//! and scheduler members. Users do not have to repeat these settings on restart.
 //!
-//! Explicit settings are never overridden. If one contradicts the data directory, startup fails
-//! with an explanation.
+//! Explicit settings are never overridden. If an explicit setting contradicts the data directory,
+//! startup fails with an explanation.
 
 use std::path::Path;
 

@@ -72,7 +72,7 @@ impl fmt::Display for Problem {
 /// The error returned for an invalid configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadError {
-    /// The problems found, ordered by source. There is at least one.
+    /// The problems found, ordered by source. The list is never empty.
     pub problems: Vec<Problem>,
 }
 

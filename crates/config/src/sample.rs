@@ -7,8 +7,8 @@ use std::fmt::Write;
 
 use super::{Config, SECTIONS, SETTINGS};
 
-/// Returns the sample configuration file. Loading it yields the defaults, whether or not its
-/// settings are uncommented.
+/// Returns the sample configuration file. Loading the file yields the defaults, even with all
+/// settings uncommented.
 pub fn sample() -> String {
     let defaults = Config::default();
     let mut text = String::from(

@@ -13,7 +13,8 @@ use super::{Config, Input, ReplicationSettings, SETTINGS, ScheduleSettings, Sett
 pub enum Section {
     /// Scheduling limits and timeouts.
     Schedule,
-    /// Replica placement. This excludes `max-replicas`, which is stored in the cluster's metadata.
+    /// Replica placement. This section excludes `max-replicas`, which is stored in the cluster's
+    /// metadata.
     Replication,
 }
 
@@ -114,8 +115,8 @@ pub fn placement_to_json(
     section.settings().map(|(name, setting)| (name, shown(setting))).collect()
 }
 
-/// Applies `values` to a running scheduler's settings, either all of them or none. Returns the new
-/// values as strings for the caller to persist.
+/// Applies `values` atomically to a running scheduler's settings. Returns the new values as strings
+/// for the caller to persist.
 ///
 /// # Errors
 /// Returns a message that names the unknown setting or explains the invalid value.
@@ -140,15 +141,15 @@ pub fn change_placement(
     Ok(values.keys().filter_map(text).collect())
 }
 
-/// Reapplies the persisted runtime changes when the scheduler starts. Skips settings that this
-/// version does not know or whose values it rejects.
+/// Reapplies the persisted runtime changes when the scheduler starts. Skips unknown settings and
+/// invalid values.
 pub fn restore_placement(schedule: &mut ScheduleConfig, texts: &BTreeMap<String, String>) {
     for section in Section::ALL {
         let known = texts.iter().filter(|(name, _)| section.find(name).is_some());
         let values = known.map(|(name, text)| (name.clone(), Value::String(text.clone())));
         let values: serde_json::Map<String, Value> = values.collect();
-        // Apply the values together, because some depend on others. If that fails, apply them one
-        // by one.
+        // Apply the values together, because some depend on others. If the combined change fails,
+        // apply the values one by one.
         let mut attempts = vec![values.clone()];
         if change_placement(&mut schedule.clone(), section, &values).is_err() {
             attempts = values.into_iter().map(|pair| [pair].into_iter().collect()).collect();

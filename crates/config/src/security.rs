@@ -9,19 +9,19 @@ use super::SecuritySettings;
 use crate::StartError;
 
 impl SecuritySettings {
-    /// Loads the certificates, if any are configured. A client may configure only a CA, but cluster
-    /// servers reject clients without a certificate.
+    /// Loads the certificates, if any are configured. It is valid to configure only a CA, although
+    /// cluster servers then reject the client because it has no certificate.
     ///
     /// # Errors
-    /// Returns an error if only some of the paths are set, or if a file is unreadable or invalid.
+    /// Returns an error if the set of paths is incomplete, or if a file is unreadable or invalid.
     pub fn open(&self) -> Result<Security, StartError> {
         self.open_with(Security::open)
     }
 
-    /// Like [`SecuritySettings::open`], but loads the files with `open`.
+    /// Like [`SecuritySettings::open`], but loads the files with the given function.
     ///
     /// # Errors
-    /// Returns an error if only some of the paths are set, or if `open` fails.
+    /// Returns an error if the set of paths is incomplete, or if the function fails.
     pub fn open_with(
         &self,
         open: impl FnOnce(Files) -> Result<Security, tls::Error>,
@@ -33,8 +33,16 @@ impl SecuritySettings {
             (false, false, false) => return Ok(Security::default()),
             (true, true, true) | (true, false, false) => {}
             _ => {
-                let message = "incomplete TLS settings: one of security.ca-path, cert-path and key-path is \
-                     missing";
+                let paths = [
+                    ("security.ca-path", ca),
+                    ("security.cert-path", cert),
+                    ("security.key-path", key),
+                ];
+                let missing: Vec<&str> = paths
+                    .into_iter()
+                    .filter_map(|(name, path)| (!is_set(path)).then_some(name))
+                    .collect();
+                let message = format!("incomplete TLS settings: missing {}", missing.join(" and "));
                 return Err(StartError::new(Code::InvalidCertificate, message));
             }
         }

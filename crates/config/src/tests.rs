@@ -117,13 +117,13 @@ x = 1
 ";
     insta::assert_snapshot!(errors_of(text), @r#"
     TK1021: tinykv.toml:2:1 unknown setting server.adr / server.addr
-    TK1022: tinykv.toml:3:1 server.status-addr takes HOST:PORT, not "20180" / `tinykv config sample` shows what each setting takes
-    TK1022: tinykv.toml:4:1 server.grpc-concurrency takes a whole number, not negative, not -1 / `tinykv config sample` shows what each setting takes
-    TK1022: tinykv.toml:7:1 memory.limit is wrong: "lots" is not a size: write a number and a unit, such as 256MiB / `tinykv config sample` shows what each setting takes
-    TK1022: tinykv.toml:10:1 storage.api takes one of v1, v1ttl, v2, not "v3" / `tinykv config sample` shows what each setting takes
-    TK1022: tinykv.toml:11:1 storage.sync takes one of always, os, not a truth value / `tinykv config sample` shows what each setting takes
-    TK1022: tinykv.toml:12:1 storage.ttl-check-poll-interval is wrong: "soon" is not a duration: write a number and a unit, such as 90s or 1h30m / `tinykv config sample` shows what each setting takes
-    TK1021: tinykv.toml:15:1 unknown setting nonsense.x / `tinykv config sample` prints all of them
+    TK1022: tinykv.toml:3:1 server.status-addr must be HOST:PORT, got "20180" / run `tinykv config sample` to see the description and default of each setting
+    TK1022: tinykv.toml:4:1 server.grpc-concurrency must be a non-negative integer, got -1 / run `tinykv config sample` to see the description and default of each setting
+    TK1022: tinykv.toml:7:1 memory.limit is invalid: "lots" is not a size: write a number and a unit, such as 256MiB / run `tinykv config sample` to see the description and default of each setting
+    TK1022: tinykv.toml:10:1 storage.api must be one of v1, v1ttl, v2, got "v3" / run `tinykv config sample` to see the description and default of each setting
+    TK1022: tinykv.toml:11:1 storage.sync must be one of always, os, got a boolean / run `tinykv config sample` to see the description and default of each setting
+    TK1022: tinykv.toml:12:1 storage.ttl-check-poll-interval is invalid: "soon" is not a duration: write a number and a unit, such as 90s or 1h30m / run `tinykv config sample` to see the description and default of each setting
+    TK1021: tinykv.toml:15:1 unknown setting nonsense.x / run `tinykv config sample` to list all settings
     "#);
 }
 
@@ -138,9 +138,9 @@ fn errors_name_the_flag_or_variable() {
     .unwrap_err();
     insta::assert_snapshot!(report(&error.problems), @r#"
     TK1021: TINYKV_SERVER__ADR: unknown setting server.adr / server.addr
-    TK1022: --config log.level=loud: log.level takes one of trace, debug, info, warn, error, off, not "loud" / `tinykv config sample` shows what each setting takes
-    TK1022: --config no-value: takes KEY=VALUE / --config server.addr=127.0.0.1:20160
-    TK1022: --addr: server.addr takes HOST:PORT, not "20160" / `tinykv config sample` shows what each setting takes
+    TK1022: --config log.level=loud: log.level must be one of trace, debug, info, warn, error, off, got "loud" / run `tinykv config sample` to see the description and default of each setting
+    TK1022: --config no-value: expected KEY=VALUE / --config server.addr=127.0.0.1:20160
+    TK1022: --addr: server.addr must be HOST:PORT, got "20160" / run `tinykv config sample` to see the description and default of each setting
     "#);
     assert_eq!(error.code(), Code::UnknownSetting);
 }
@@ -162,10 +162,10 @@ fn log_level_variable_has_lowest_precedence() {
 
 #[test]
 fn reports_every_toml_syntax_error() {
-    insta::assert_snapshot!(errors_of("[server\naddr = \"x\"\n\n[log]\nlevel = \nformat = \"json\"\nformat = \"text\"\n"), @"
-    TK1022: tinykv.toml:1:8 unclosed table, expected `]` / `tinykv config sample` prints a file that is valid
-    TK1022: tinykv.toml:5:9 string values must be quoted, expected literal string / `tinykv config sample` prints a file that is valid
-    TK1022: tinykv.toml:7:1 duplicate key / `tinykv config sample` prints a file that is valid
+    insta::assert_snapshot!(errors_of("[server\naddr = \"x\"\n\n[log]\nlevel = \nformat = \"json\"\nformat = \"text\"\n"), @r"
+    TK1022: tinykv.toml:1:8 unclosed table, expected `]` / run `tinykv config sample` to see a valid configuration file
+    TK1022: tinykv.toml:5:9 string values must be quoted, expected literal string / run `tinykv config sample` to see a valid configuration file
+    TK1022: tinykv.toml:7:1 duplicate key / run `tinykv config sample` to see a valid configuration file
     ");
 }
 
@@ -236,14 +236,14 @@ redact-info-log = \"marker\"
     assert_eq!(config.scheduler.endpoints, ["10.0.0.1:2379", "10.0.0.2:2379"]);
     assert_eq!(config.raftstore.pd_heartbeat_tick_interval, Duration::from_secs(20));
     assert_eq!(loaded.origin("node.data-dir").to_string(), "file tinykv.toml:13");
-    insta::assert_snapshot!(report(&loaded.warnings), @"
-    TK1024: tinykv.toml:2:1 slow-log-file has no effect here / they are TiKV's or PD's; `tinykv config sample` prints ours
-    TK1024: tinykv.toml:10:1 server.grpc-compression-type has no effect here / they are TiKV's or PD's; `tinykv config sample` prints ours
-    TK1024: tinykv.toml:14:1 storage.engine has no effect here: the engines here are fjall, rocksdb and memory / leave it out, or leave it in: it does no harm; `tinykv config sample` prints the settings that count
-    TK1024: tinykv.toml:17:1 2 settings of [storage] have no effect here, storage.scheduler-worker-pool-size is the first / they are TiKV's or PD's; `tinykv config sample` prints ours
-    TK1024: tinykv.toml:24:1 2 settings of [raftstore] have no effect here, raftstore.store-pool-size is the first / they are TiKV's or PD's; `tinykv config sample` prints ours
-    TK1024: tinykv.toml:27:1 2 settings of [rocksdb] have no effect here, rocksdb.defaultcf.block-size is the first / they are TiKV's or PD's; `tinykv config sample` prints ours
-    TK1024: tinykv.toml:32:1 security.redact-info-log has no effect here / they are TiKV's or PD's; `tinykv config sample` prints ours
+    insta::assert_snapshot!(report(&loaded.warnings), @r"
+    TK1024: tinykv.toml:2:1 slow-log-file has no effect in tinykv / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
+    TK1024: tinykv.toml:10:1 server.grpc-compression-type has no effect in tinykv / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
+    TK1024: tinykv.toml:14:1 storage.engine has no effect in tinykv: the supported engines are fjall, rocksdb and memory / remove the setting or ignore this warning; `tinykv config sample` lists the supported settings
+    TK1024: tinykv.toml:17:1 2 settings in [storage] have no effect in tinykv, starting with storage.scheduler-worker-pool-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
+    TK1024: tinykv.toml:24:1 2 settings in [raftstore] have no effect in tinykv, starting with raftstore.store-pool-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
+    TK1024: tinykv.toml:27:1 2 settings in [rocksdb] have no effect in tinykv, starting with rocksdb.defaultcf.block-size / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
+    TK1024: tinykv.toml:32:1 security.redact-info-log has no effect in tinykv / remove the TiKV or PD settings; `tinykv config sample` lists the supported ones
     ");
 }
 
@@ -386,9 +386,9 @@ initial-cluster = \"a=http://10.0.0.1:2380,b=http://10.0.0.2:2380\"
 cert-allowed-cn = [\"store\"]
 cert = \"a.pem\"
 ";
-    insta::assert_snapshot!(errors_of(text), @"
-    TK1023: tinykv.toml:1:1 initial-cluster names schedulers by their peer-urls, which they do not have here / list their client-urls in scheduler.initial-cluster
-    TK1023: tinykv.toml:4:1 security.cert asks for TLS by a name that has no effect here / security.ca-path, cert-path and key-path name the files
+    insta::assert_snapshot!(errors_of(text), @r"
+    TK1023: tinykv.toml:1:1 initial-cluster lists peer URLs, which tinykv schedulers do not have / list the members' client-urls in scheduler.initial-cluster
+    TK1023: tinykv.toml:4:1 security.cert is not supported and would not enable TLS / set security.ca-path, cert-path and key-path instead
     ");
     assert!(
         load(with_file(text))
@@ -401,23 +401,23 @@ cert = \"a.pem\"
     let loaded = load(with_file(names)).unwrap();
     assert_eq!(loaded.warnings.len(), 1, "cert-allowed-cn should only warn without TLS");
     let names = names.replace("\"\"", "\"ca.pem\"\ncert-path = \"c.pem\"\nkey-path = \"k.pem\"");
-    insta::assert_snapshot!(errors_of(&names), @"TK1023: tinykv.toml:2:1 security.cert-allowed-cn lets some names in; here security.roles-path does / name a file with the line \"NAME\" = \"peer\" for each of them");
+    insta::assert_snapshot!(errors_of(&names), @r#"TK1023: tinykv.toml:2:1 security.cert-allowed-cn is not supported, use security.roles-path instead / add the line "NAME" = "peer" to the roles file for each allowed name"#);
     let encrypted = "[security.encryption]\ndata-encryption-method = \"aes256-ctr\"\n";
-    insta::assert_snapshot!(errors_of(encrypted), @"TK1023: tinykv.toml:2:1 security.encryption.data-encryption-method asks for encrypted files, and data are not encrypted here / encrypt the disk, and leave this out");
+    insta::assert_snapshot!(errors_of(encrypted), @"TK1023: tinykv.toml:2:1 security.encryption.data-encryption-method is set, but tinykv does not support encryption at rest / use disk encryption and remove this setting");
     load(with_file(&encrypted.replace("aes256-ctr", "plaintext"))).unwrap();
 }
 
 #[test]
 fn server_requires_all_tls_files_or_none() {
     let none = "client-urls = \"https://127.0.0.1:2379\"\n[security]\nroles-path = \"r\"\n";
-    insta::assert_snapshot!(errors_of(none), @"
-    TK1022: tinykv.toml:1:1 scheduler.addr is https://127.0.0.1:2379, which asks for TLS, and there are no certificates / name them: security.ca-path, cert-path and key-path; or write http://
-    TK1022: tinykv.toml:3:1 security.roles-path gives roles to the names in certificates, and there are none / security.ca-path, cert-path and key-path name the certificates
+    insta::assert_snapshot!(errors_of(none), @r"
+    TK1022: tinykv.toml:1:1 scheduler.addr is https://127.0.0.1:2379, which requires TLS, but no certificates are configured / set security.ca-path, cert-path and key-path, or use http://
+    TK1022: tinykv.toml:3:1 security.roles-path requires TLS, but no certificates are configured / set security.ca-path, cert-path and key-path
     ");
     let some = "client-urls = \"https://127.0.0.1:2379\"\n[security]\ncacert-path = \"ca.pem\"\n";
-    insta::assert_snapshot!(errors_of(some), @"
-    TK1022: security.cert-path is empty, and security.ca-path asks for TLS / `tinykv cert --help` shows how the three files are made
-    TK1022: security.key-path is empty, and security.ca-path asks for TLS / `tinykv cert --help` shows how the three files are made
+    insta::assert_snapshot!(errors_of(some), @r"
+    TK1022: security.cert-path is required because security.ca-path is set / run `tinykv cert --help` to see how to create the three files
+    TK1022: security.key-path is required because security.ca-path is set / run `tinykv cert --help` to see how to create the three files
     ");
     let all = format!("{some}cert-path = \"a.pem\"\nkey-path = \"a-key.pem\"\n");
     let config = load(with_file(&all)).unwrap().config;
@@ -430,13 +430,13 @@ fn warns_about_non_loopback_plaintext_ports() {
     let open = "[server]\naddr = \"10.0.0.1:20160\"\nstatus-addr = \"10.0.0.1:20180\"\n";
     let tls = "[security]\nca-path = \"ca.pem\"\ncert-path = \"a.pem\"\nkey-path = \"a-key.pem\"\n";
     let warnings = |text: &str| report(&load(with_file(text)).unwrap().warnings);
-    insta::assert_snapshot!(warnings(open), @"
-    TK1030: tinykv.toml:2:1 10.0.0.1:20160 takes plain text from everybody who reaches it / give it certificates: `tinykv cert --help` shows how; or listen on 127.0.0.1
-    TK1030: tinykv.toml:3:1 10.0.0.1:20180 takes plain text from everybody who reaches it / give it certificates: `tinykv cert --help` shows how; or listen on 127.0.0.1
+    insta::assert_snapshot!(warnings(open), @r"
+    TK1030: tinykv.toml:2:1 10.0.0.1:20160 accepts unauthenticated plaintext connections / configure TLS certificates (see `tinykv cert --help`), or listen on 127.0.0.1
+    TK1030: tinykv.toml:3:1 10.0.0.1:20180 accepts unauthenticated plaintext connections / configure TLS certificates (see `tinykv cert --help`), or listen on 127.0.0.1
     ");
-    insta::assert_snapshot!(warnings(&format!("{open}{tls}accept-plain = true\n")), @"
-    TK1030: tinykv.toml:2:1 10.0.0.1:20160 takes plain text from everybody who reaches it / leave security.accept-plain out once all nodes and clients use TLS
-    TK1030: tinykv.toml:3:1 10.0.0.1:20180 takes plain text from everybody who reaches it / leave security.accept-plain out once all nodes and clients use TLS
+    insta::assert_snapshot!(warnings(&format!("{open}{tls}accept-plain = true\n")), @r"
+    TK1030: tinykv.toml:2:1 10.0.0.1:20160 accepts unauthenticated plaintext connections / remove security.accept-plain once all nodes and clients use TLS
+    TK1030: tinykv.toml:3:1 10.0.0.1:20180 accepts unauthenticated plaintext connections / remove security.accept-plain once all nodes and clients use TLS
     ");
     assert_eq!(warnings(&format!("{open}{tls}")), "");
 }
@@ -528,13 +528,13 @@ limit = \"1MB\"
 pd-heartbeat-tick-interval = \"1ms\"
 ";
     insta::assert_snapshot!(errors_of(text), @r#"
-    TK1022: tinykv.toml:2:1 server.addr is 127.0.0.1:2379, where scheduler.addr listens too / give each a port of its own; port 0 takes a free one
-    TK1022: tinykv.toml:3:1 server.status-addr is 0.0.0.0:2379, where scheduler.addr listens too / give each a port of its own; port 0 takes a free one
-    TK1022: tinykv.toml:5:1 scheduler.endpoints has 0.0.0.0:2379, which nobody can dial / `tinykv config sample` shows what each setting takes
-    TK1022: tinykv.toml:5:1 scheduler.endpoints takes HOST:PORT, not "here" / `tinykv config sample` shows what each setting takes
+    TK1022: tinykv.toml:2:1 server.addr (127.0.0.1:2379) conflicts with scheduler.addr / give each listener its own port, or use port 0 to pick a free one
+    TK1022: tinykv.toml:3:1 server.status-addr (0.0.0.0:2379) conflicts with scheduler.addr / give each listener its own port, or use port 0 to pick a free one
+    TK1022: tinykv.toml:5:1 scheduler.endpoints contains 0.0.0.0:2379, which cannot be dialled / run `tinykv config sample` to see the description and default of each setting
+    TK1022: tinykv.toml:5:1 scheduler.endpoints must be HOST:PORT, got "here" / run `tinykv config sample` to see the description and default of each setting
     TK1022: tinykv.toml:7:1 node.data-dir is empty / node.data-dir = "./tinykv-data"
-    TK1022: tinykv.toml:9:1 memory.limit is 1MiB, less than 32MiB / `tinykv config sample` shows what each setting takes
-    TK1022: tinykv.toml:11:1 raftstore.pd-heartbeat-tick-interval is shorter than 10ms / `tinykv config sample` shows what each setting takes
+    TK1022: tinykv.toml:9:1 memory.limit must be at least 32MiB, got 1MiB / run `tinykv config sample` to see the description and default of each setting
+    TK1022: tinykv.toml:11:1 raftstore.pd-heartbeat-tick-interval must be at least 10ms / run `tinykv config sample` to see the description and default of each setting
     "#);
     // Only the listeners that this process runs can conflict.
     let standalone = Sources {
@@ -592,7 +592,8 @@ fn course_defaults_use_host_name_and_ephemeral_status_port() {
         ("pd-host", "127.0.0.1:0")
     );
     assert_eq!(config.log.level, LogLevel::Info);
-    // With several members the host name is not used, because they may share a machine.
+    // In a cluster with several members, the default name does not use the host name, because
+    // members may share a machine.
     for file in ["initial-cluster = [\"h:1\", \"h:2\"]", "join = [\"h:1\"]"] {
         let machine = Machine { hostname: Some("host".to_owned()), ..Machine::default() };
         let sources = with_file(&format!("[scheduler]\n{file}\n"));

@@ -11,18 +11,19 @@ use super::{
 };
 use crate::Roles;
 
-/// The maximum number of stores per process. Each needs its own threads and files, so a larger
-/// value is almost certainly a mistake.
+/// The maximum number of stores per process. Each store needs its own threads and files, so a
+/// larger value is almost certainly a mistake.
 const STORES_MAX: usize = 100;
 
-/// The maximum number of scheduler members per process. More would only slow down writes, which
-/// wait for a quorum.
+/// The maximum number of scheduler members per process. More members would only slow down writes,
+/// because each write waits for a quorum.
 const SCHEDULERS_MAX: usize = 7;
 
-/// The smallest memory limit that leaves usefully sized caches and memtables.
+/// The smallest memory limit at which the caches and memtables are large enough to be useful.
 const MEMORY_LIMIT_MIN: ByteSize = ByteSize::mib(32);
 
-/// A generous upper bound on replicas per region. Every write waits for a majority of them.
+/// The maximum number of replicas per region. This is far more than is practical, because every
+/// write waits for a majority of the replicas.
 const REPLICAS_MAX: usize = 64;
 
 /// A validation error or warning that has not been linked to the setting's origin yet.
@@ -190,8 +191,8 @@ fn replication(config: &Config, found: &mut Vec<Finding>) {
     }
 }
 
-/// Checks that all three TLS files are set, or none. A server both verifies its peers' certificates
-/// and presents its own.
+/// Checks that either all three TLS files are set or none is. A server needs all three, because it
+/// verifies its peers' certificates and also presents its own.
 fn security(config: &Config, found: &mut Vec<Finding>) {
     let security = &config.security;
     let files = [

@@ -49,15 +49,15 @@ impl Input {
 
 /// A type that a setting can have.
 pub(crate) trait SettingValue: Sized {
-    /// Describes the accepted values, completing the phrase "must be ...". For table types it must
-    /// start with "a table", because `file.rs` matches on that prefix.
+    /// Describes the accepted values, completing the phrase "must be ...". The description of a
+    /// table type must start with "a table", because `file.rs` matches on that prefix.
     const TAKES: &'static str;
 
     /// Parses a value. The error is a clause that the caller appends to the setting's name.
     fn read(input: &Input) -> Result<Self, String>;
 
-    /// Formats the value as TOML. The default uses JSON, which has the same syntax for strings,
-    /// integers, booleans and lists.
+    /// Formats the value as TOML. The default implementation emits JSON, which has the same syntax
+    /// as TOML for strings, integers, booleans and lists.
     fn to_toml(&self) -> String {
         self.to_json().to_string()
     }
@@ -242,7 +242,7 @@ fn list_items(text: &str) -> Vec<String> {
 }
 
 /// Returns the bracketed IPv6 host at the start of `text`. A malformed host is also returned if a
-/// port follows it, so that the error message quotes it in full.
+/// port follows it, so that validation can quote the complete address in its error.
 fn ipv6_host(text: &str) -> Option<&str> {
     let (host, rest) = text.strip_prefix('[')?.split_once(']')?;
     let is_host =
