@@ -3,8 +3,8 @@
 
 use std::{fmt, str::FromStr};
 
-/// The `storage.api` setting. It is fixed when the cluster is bootstrapped, and every store
-/// persists it.
+/// The value of the `storage.api` setting. The mode is fixed when the cluster is bootstrapped, and
+/// every store persists it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ApiMode {
     /// Either raw or transactional data, as decided permanently by the first write. TTLs are not
@@ -79,8 +79,8 @@ pub enum ApiVersion {
     V2,
 }
 
-/// The kind of data in a V1 cluster. The first write pins it, because raw and transactional keys
-/// cannot be told apart in a shared key space.
+/// The kind of data in a V1 cluster. The first write pins the key mode, because raw and
+/// transactional keys would be indistinguishable if a cluster held both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyMode {
     /// Keys and values are stored exactly as the user wrote them.

@@ -4,11 +4,11 @@ use std::fmt;
 
 /// A column family for user data.
 ///
-/// Raw commands can use any of them. Transactions store values in `Default`, locks in `Lock` and
-/// commit records in `Write`.
+/// Raw commands can use any column family. Transactions store values in `Default`, locks in `Lock`
+/// and commit records in `Write`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Cf {
-    /// Values. Raw commands use it unless they name another column family.
+    /// User values. Raw commands use this column family unless they specify another.
     #[default]
     Default,
     /// Locks of open transactions.
@@ -18,10 +18,10 @@ pub enum Cf {
 }
 
 impl Cf {
-    /// All column families, ordered by their on-disk id.
+    /// All column families, ordered by their on-disk ID.
     pub const ALL: [Cf; 3] = [Cf::Default, Cf::Lock, Cf::Write];
 
-    /// Returns the on-disk id.
+    /// Returns the on-disk ID.
     pub fn to_byte(self) -> u8 {
         match self {
             Cf::Default => 0,
@@ -30,7 +30,7 @@ impl Cf {
         }
     }
 
-    /// Decodes an on-disk id, or returns `None` if it is unknown.
+    /// Decodes an on-disk ID, or returns `None` if it is unknown.
     pub fn from_byte(byte: u8) -> Option<Cf> {
         Cf::ALL.get(usize::from(byte)).copied()
     }

@@ -32,8 +32,8 @@ pub enum DecodeError {
         /// The latest version that this binary can read.
         known: u32,
     },
-    /// An unknown type tag in data with a valid checksum, which means that a newer version wrote
-    /// it.
+    /// An unknown type tag in data with a valid checksum. The data must have been written by a
+    /// newer version of tinykv.
     #[error("{0} written by a newer version")]
     NewerKind(&'static str),
 }

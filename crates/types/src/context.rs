@@ -2,8 +2,8 @@
 
 use crate::{ApiVersion, ClusterId, PeerId, RegionEpoch, RegionId, StoreId};
 
-/// The cluster, region and peer that a client addressed a request to. The store validates them
-/// before it serves the request.
+/// The cluster, region and peer that a client addressed a request to. The store validates these
+/// fields before it serves the request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RequestContext {
     /// The target cluster, or 0 if the request did not specify one.
@@ -21,10 +21,10 @@ pub struct RequestContext {
     /// Whether a follower may serve the read after fetching a read index from the leader.
     pub replica_read: bool,
     /// Whether any peer may serve the read locally, provided that the read timestamp is at or below
-    /// its safe timestamp.
+    /// the peer's safe timestamp.
     pub stale_read: bool,
-    /// Whether the write may use the space that an almost full store reserves for commits and
-    /// rollbacks (`disk_full_opt`).
+    /// Whether the write is allowed on an almost full store, where it uses the disk space reserved
+    /// for commits and rollbacks (TiKV's `disk_full_opt`).
     pub allowed_on_almost_full: bool,
 }
 
@@ -35,9 +35,9 @@ impl RequestContext {
         RequestContext { replica_read: false, stale_read: false, ..*self }
     }
 
-    /// Returns true if a follower may serve a current read after fetching a read index from the
-    /// leader. Raw data has no MVCC history, so a raw stale read is served as a current follower
-    /// read.
+    /// Returns true if a follower may serve a read of the latest data after fetching a read index
+    /// from the leader. This includes raw stale reads. Raw data has no MVCC history, so they are
+    /// served as ordinary follower reads.
     pub fn allows_follower_read(&self) -> bool {
         self.replica_read || self.stale_read
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{Bytes, Code, Peer, PeerId, Region, RegionId, StoreId, TimeStamp};
 
-/// How the caller should handle an error. Clients, services and metrics branch on it.
+/// How the caller should handle an error. Clients, services and metrics branch on this class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ErrorClass {
     /// The request was misrouted. Refresh the route and retry.
@@ -18,7 +18,7 @@ pub enum ErrorClass {
     Invalid,
     /// The request may or may not have been applied. Only idempotent requests are safe to retry.
     Undetermined,
-    /// An I/O error or corruption that stops the store. It is never sent in a response.
+    /// An I/O error or corruption that stops the store. Fatal errors are never sent in a response.
     Fatal,
 }
 
@@ -39,10 +39,10 @@ pub enum RegionError {
         /// The requested region.
         region: RegionId,
     },
-    /// The region epoch changed after the client cached its route.
+    /// The region epoch has changed since the client cached the region.
     #[error("region epoch does not match")]
     EpochNotMatch {
-        /// The regions that now cover the range, with their bounds in stored form.
+        /// The regions that now cover the range. Their bounds are keys as stored in the engine.
         regions: Vec<Region>,
     },
     /// The key is outside the range of the requested region.
@@ -53,12 +53,13 @@ pub enum RegionError {
         /// The requested region.
         region: Box<Region>,
     },
-    /// The request was meant for another store, usually because its address was reused.
+    /// The request was meant for another store, usually because this store has taken over the other
+    /// store's address.
     #[error("request for store {request} was sent to store {actual}")]
     StoreNotMatch {
-        /// The store id in the request.
+        /// The store ID in the request.
         request: StoreId,
-        /// The id of the store that received the request.
+        /// The ID of the store that received the request.
         actual: StoreId,
     },
     /// A queue or memory quota is full.
@@ -69,7 +70,8 @@ pub enum RegionError {
         /// How long the client should wait before retrying.
         retry_after: Duration,
     },
-    /// The peer cannot serve a stale read, because the read timestamp is above its safe timestamp.
+    /// The peer cannot serve a stale read, because the read timestamp is above the peer's safe
+    /// timestamp.
     #[error("peer {peer} of region {region} can only serve stale reads up to timestamp {safe_ts}")]
     DataIsNotReady {
         /// The requested region.

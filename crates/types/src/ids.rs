@@ -1,4 +1,4 @@
-//! Typed ids. The scheduler allocates them and never reuses one. On the wire, 0 means "none".
+//! Typed IDs. The scheduler allocates IDs and never reuses them. On the wire, 0 means "none".
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ macro_rules! id {
         pub struct $name(pub u64);
 
         impl $name {
-            /// Returns true if the id is 0, which means "none" on the wire.
+            /// Returns true if the ID is 0, which means "none" on the wire.
             pub fn is_none(self) -> bool {
                 self.0 == 0
             }
@@ -30,19 +30,19 @@ macro_rules! id {
 }
 
 id! {
-    /// A cluster id, generated when the cluster first starts. Every request to the scheduler
-    /// includes it.
+    /// A cluster ID, generated when the cluster first starts. Every request to the scheduler
+    /// includes this ID.
     ClusterId
 }
 id! {
-    /// The id of a store, i.e. a storage server with its own data directory.
+    /// The ID of a store, i.e. a storage server with its own data directory.
     StoreId
 }
 id! {
-    /// The id of a region, i.e. a contiguous key range.
+    /// The ID of a region, i.e. a contiguous key range.
     RegionId
 }
 id! {
-    /// The id of a peer, i.e. one region's replica on one store.
+    /// The ID of a peer, i.e. one region's replica on one store.
     PeerId
 }

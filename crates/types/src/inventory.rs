@@ -3,9 +3,9 @@
 
 use crate::{ApiMode, ClusterId, PeerId, Region, Seen, StoreId};
 
-/// A position in a region's Raft log, ordered by term and then by index. This is the order used in
-/// Raft elections: if either of two logs contains all committed entries, the one with the greater
-/// last position does.
+/// A position in a region's Raft log, ordered by term and then by index. Raft elections use the
+/// same order: of two logs, the log with the greater last position is more up to date. It contains
+/// all committed entries if the other log does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPoint {
     /// The entry's term.
@@ -35,7 +35,7 @@ pub use ReplicaContents as Holds;
 pub struct Replica {
     /// The region metadata as of the applied index.
     pub region: Region,
-    /// The peer's id.
+    /// The peer's ID.
     pub peer: PeerId,
     /// How much of the region's data is present.
     pub holds: ReplicaContents,
@@ -45,16 +45,17 @@ pub struct Replica {
     pub last: LogPoint,
 }
 
-/// A store's persisted knowledge of its cluster.
+/// The information about the cluster that a store has persisted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inventory {
     /// The cluster that the store belongs to.
     pub cluster_id: ClusterId,
-    /// The store's id.
+    /// The store's ID.
     pub store_id: StoreId,
     /// The cluster's API mode.
     pub api_mode: ApiMode,
-    /// The highest ids and timestamps that the store has seen, which must not be allocated again.
+    /// The highest IDs and timestamps that the store has seen. The scheduler must not allocate them
+    /// again.
     pub seen: Seen,
     /// The store's peers, one per region.
     pub replicas: Vec<Replica>,

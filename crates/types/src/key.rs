@@ -5,8 +5,8 @@
 //! marker. The marker is `0xFF` if another group follows. The last group is padded with zeros, and
 //! its marker is `0xFF` minus the number of padding bytes.
 //!
-//! TiKV and MyRocks use the same format. Transactional keys and all API V2 keys are stored in it,
-//! and their region bounds consist of complete groups.
+//! TiKV and MyRocks use the same format. Transactional keys and all API V2 keys are stored in this
+//! format. In clusters that hold these keys, region bounds always consist of complete groups.
 
 use crate::Bytes;
 
@@ -139,8 +139,8 @@ pub fn decode_exact(encoded: &[u8]) -> Option<Vec<u8>> {
     decode(encoded).filter(|(_, read)| *read == encoded.len()).map(|(key, _)| key)
 }
 
-/// Returns the smallest key that is greater than all keys with `prefix`. Returns an empty key,
-/// meaning unbounded, if there is none.
+/// Returns the smallest key that is greater than all keys with `prefix`. If no such key exists,
+/// returns an empty key, which stands for an unbounded end.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.last_mut() {

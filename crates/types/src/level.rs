@@ -1,9 +1,9 @@
 //! Feature levels, which keep data formats compatible during rolling upgrades.
 //!
-//! A binary supports all levels up to [`FeatureLevel::NEWEST`] and can read the formats of each. It
-//! never sends or persists a format above the cluster's current level. Nodes can therefore be
-//! upgraded or downgraded one at a time until an operator raises the level. Raising it is
-//! irreversible, and the cluster rejects older binaries afterwards.
+//! A binary supports all levels up to [`FeatureLevel::NEWEST`] and can read the formats of each
+//! level. It never sends or persists a format above the cluster's current level. Nodes can
+//! therefore be upgraded or downgraded one at a time until an operator raises the level. Raising
+//! the level is irreversible, and the cluster rejects older binaries afterwards.
 //!
 //! | Level | Adds |
 //! |---|---|
@@ -11,8 +11,8 @@
 //! | 2 | store incarnations ([`crate::RegistrationState`]), persisted timestamp high-water marks ([`crate::Seen`]), clock correction |
 //! | 3 | multiple scheduler members, keyspaces |
 //!
-//! A format change belongs to the newest level if that level is unreleased. Otherwise it needs a
-//! new level.
+//! Add a format change to the newest level if that level has not been released yet. If it has been
+//! released, create a new level.
 
 use std::{
     fmt,
@@ -22,12 +22,13 @@ use std::{
     },
 };
 
-/// A feature level. A binary that supports a level also supports all lower ones.
+/// A feature level. A binary that supports a level also supports all lower levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
-    /// The level of the first release. It is assumed for nodes that do not report a level.
+    /// The level of the first release. A node that does not report a level is assumed to have this
+    /// level.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
     /// The highest level that this binary supports.
@@ -62,12 +63,12 @@ impl ClusterLevel {
         ClusterLevel(Arc::new(AtomicU32::new(level.0)))
     }
 
-    /// Returns the current level, i.e. the highest one whose formats may be written.
+    /// Returns the current level, i.e. the highest level whose formats may be written.
     pub fn get(&self) -> FeatureLevel {
         FeatureLevel(self.0.load(Ordering::Relaxed))
     }
 
-    /// Raises the level to at least `level`. Returns true if it increased.
+    /// Raises the current level to at least `level`. Returns true if the current level increased.
     pub fn raise(&self, level: FeatureLevel) -> bool {
         self.0.fetch_max(level.0, Ordering::Relaxed) < level.0
     }

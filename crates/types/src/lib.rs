@@ -7,10 +7,11 @@
 //! - A **timestamp** has 46 bits of milliseconds and an 18-bit logical counter ([`TimeStamp`]).
 //! - A **column family** is one of three ordered maps that can be written in one atomic batch
 //!   ([`Cf`]).
-//! - A **modify** is a single put or delete ([`Modify`]). A write is a list of them.
+//! - A **modification** is a single put or delete ([`Modify`]). A write is a list of modifications.
 //! - A **request context** names the region, epoch and peer that a request is addressed to
 //!   ([`RequestContext`]).
-//! - A **region error** explains why that peer did not serve the request ([`RegionError`]).
+//! - A **region error** explains why the addressed peer did not serve the request
+//!   ([`RegionError`]).
 //!
 //! This crate does no I/O and uses no threads or clocks. [`codec`] encodes the data that is
 //! persisted or sent between stores, and [`limits`] defines the system's limits.

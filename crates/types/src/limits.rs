@@ -5,21 +5,22 @@ use std::time::Duration;
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
-/// The maximum size of a user key, equal to TiKV's default `storage.max-key-size`. Its
-/// memcomparable encoding (9/8 of the size) plus a timestamp fits within the engines' limit of
-/// 65,535 bytes.
+/// The maximum size of a user key, equal to TiKV's default `storage.max-key-size`. A memcomparable
+/// encoding of this size (9/8 of the key size) plus a timestamp fits within the engines' key limit
+/// of 65,535 bytes.
 pub const KEY_BYTES_MAX: usize = 8 * KIB;
 
-/// The maximum size of a range bound. A scan resumes at a region boundary, which can be an encoded
-/// key even in raw data. Clients also append a zero byte to a key to get its successor.
+/// The maximum size of a range bound. It exceeds the key limit for two reasons. A scan resumes at a
+/// region boundary, and a boundary can be a memcomparable-encoded key even in raw data. Clients
+/// also append a zero byte to a key to get the key's successor.
 pub const BOUND_BYTES_MAX: usize = crate::key::encoded_len(KEY_BYTES_MAX) + 1;
 
 /// The maximum size of a value. A put of this size, with its key and framing, fits in one Raft log
 /// entry and one message.
 pub const VALUE_BYTES_MAX: usize = 8 * MIB - 64 * KIB;
 
-/// The maximum size of a command, and thus of a Raft log entry. Clients send batches of up to 8 MiB
-/// and do not retry if one is rejected.
+/// The maximum size of a command, and thus of a Raft log entry. It must accommodate the batches of
+/// up to 8 MiB that clients send, because clients do not retry a rejected batch.
 pub const ENTRY_BYTES_MAX: usize = 12 * MIB;
 
 /// The maximum size of a message that the gRPC servers accept. It fits the largest Raft log entry
@@ -27,52 +28,53 @@ pub const ENTRY_BYTES_MAX: usize = 12 * MIB;
 pub const MESSAGE_BYTES_MAX: usize = 16 * MIB;
 
 /// The maximum size of a BatchCommands message, enough for 128 requests of 2 MiB. Clients pack up
-/// to 128 pending requests into one message regardless of their size. Rejecting the message would
-/// close the stream and fail every request on it.
+/// to 128 pending requests into one message regardless of the requests' size. Rejecting the message
+/// would close the stream and fail every request on the stream.
 pub const BATCH_MESSAGE_BYTES_MAX: usize = 256 * MIB;
 
-/// The maximum size of the values that one command returns, such as those of the keys in a
-/// pessimistic lock request.
+/// The maximum total size of the values in the response to one command, e.g. the values that a
+/// pessimistic lock request returns.
 pub const COMMAND_RESPONSE_BYTES_MAX: usize = 64 * MIB;
 
 /// The former name of [`COMMAND_RESPONSE_BYTES_MAX`].
 #[deprecated(note = "renamed to `COMMAND_RESPONSE_BYTES_MAX`")]
 pub const COMMAND_ANSWER_BYTES_MAX: usize = COMMAND_RESPONSE_BYTES_MAX;
 
-/// The number of cursor steps that a read may take on its connection's thread before it moves to
-/// the read pool. This costs about as much as four thread switches.
+/// The number of cursor steps that a read may take on its connection's thread before the read moves
+/// to the read pool. This many steps cost about as much as four thread switches.
 pub const READ_STEPS_INLINE: u64 = 512;
 
-/// How long a read may run on its connection's thread before it moves to the read pool.
+/// How long a read may run on its connection's thread before the read moves to the read pool.
 pub const READ_TIME_INLINE: Duration = Duration::from_micros(250);
 
 /// The retry delay suggested to a client whose read was rejected because too many reads were
-/// queued. A few of them will have finished by then.
+/// queued. A few of the queued reads will have finished after this delay.
 pub const RETRY_READS_AFTER: Duration = Duration::from_millis(100);
 
 /// The timeout for protocol detection and the TLS handshake on a new connection. It allows for
 /// intercontinental round trips and a busy CPU.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The HTTP/2 stream and connection window for responses. A 1 MiB scan and a few other responses
-/// fit without blocking on flow control.
+/// The HTTP/2 stream and connection window for responses. It is large enough to send a 1 MiB scan
+/// response and a few other responses without blocking on flow control.
 pub const GRPC_WINDOW_BYTES: u32 = 2 * MIB as u32;
 
-/// The HTTP/2 stream window for requests, which is how much a request buffers while it waits for
-/// memory quota. It allows 250 MB/s at a round-trip time of 1 ms.
+/// The HTTP/2 stream window for requests. It bounds the data that is buffered for a request while
+/// the request waits for memory quota. The window allows 250 MB/s at a round-trip time of 1 ms.
 pub const GRPC_REQUEST_WINDOW_BYTES: u32 = 256 * KIB as u32;
 
-/// The HTTP/2 connection window for requests, equal to 4096 stream windows. Requests that wait for
-/// memory must not exhaust it, or they would block the requests that hold that memory.
+/// The HTTP/2 connection window for requests, equal to 4096 stream windows. Requests that are
+/// waiting for memory quota must not exhaust the window. If they did, the requests that hold the
+/// quota could not be received, and would never release it.
 pub const GRPC_REQUESTS_WINDOW_BYTES: u32 = 4096 * GRPC_REQUEST_WINDOW_BYTES;
 
 /// The maximum size of an HTTP/2 header list. Headers only carry client metadata.
 pub const GRPC_HEADER_BYTES_MAX: u32 = 16 * KIB as u32;
 
-/// The number of streams per connection that may be reset before the server has accepted them.
-/// Beyond it, the connection is closed as a rapid-reset attack. The limit is high because a
-/// legitimate client cancels all of its in-flight calls at once if the store pauses for longer than
-/// the client's timeout.
+/// The number of streams per connection that a client may reset before the server has accepted
+/// them. Above this limit, the server assumes a rapid-reset attack and closes the connection. The
+/// limit is high because a legitimate client cancels all of its in-flight calls at once if the
+/// store pauses for longer than the client's timeout.
 pub const GRPC_RESETS_WAITING_MAX: usize = 16 * KIB;
 
 /// The shortest client keepalive ping interval that is tolerated.
@@ -87,30 +89,31 @@ pub const WRITES_WAITING_MAX: usize = 16 * KIB;
 pub const WRITE_BYTES_WAITING_MAX: usize = 64 * MIB;
 
 /// The maximum total size of incoming Raft messages queued for a store's poll thread, enough for a
-/// few appends each from several hundred regions. Further messages are dropped, and their leaders
-/// resend them.
+/// few appends each from several hundred regions. Further messages are dropped, and the region
+/// leaders resend them.
 pub const RAFT_BYTES_WAITING_MAX: usize = 64 * MIB;
 
-/// The retry delay suggested to clients of a store that is shutting down. The retry is meant for
-/// the restarted process.
+/// The retry delay suggested to clients of a store that is shutting down. The delay gives the store
+/// time to restart.
 pub const RETRY_STOPPED_AFTER: Duration = Duration::from_secs(1);
 
-/// The free disk space, on top of the engine's own headroom, below which leaders reject writes that
-/// add data. It leaves space for in-flight writes, a few Raft log segments, and commits and
-/// rollbacks.
+/// Leaders reject writes that add data when the free disk space falls below this amount, in
+/// addition to the headroom that the engine needs. The reserve is for in-flight writes, a few Raft
+/// log segments, and commits and rollbacks.
 pub const DISK_RESERVE_BYTES: u64 = 64 * MIB as u64;
 
-/// The free disk space below which compactions pause, so that the remainder is left for other
-/// writes.
+/// Compactions pause when the free disk space falls below this amount, so that the remaining space
+/// is available for other writes.
 pub const DISK_COMPACTION_RESERVE_BYTES: u64 = 48 * MIB as u64;
 
 /// The former name of [`DISK_COMPACTION_RESERVE_BYTES`].
 #[deprecated(note = "renamed to `DISK_COMPACTION_RESERVE_BYTES`")]
 pub const DISK_MERGE_RESERVE_BYTES: u64 = DISK_COMPACTION_RESERVE_BYTES;
 
-/// The free disk space below which leaders reject all writes. Above it they still accept commits,
-/// rollbacks, transaction heartbeats and deletes. Several hundred thousand of those fit even if no
-/// space is freed.
+/// Leaders reject all writes when the free disk space falls below this amount. Between this limit
+/// and [`DISK_RESERVE_BYTES`], leaders still accept commits, rollbacks, transaction heartbeats and
+/// deletes. The difference is enough for several hundred thousand of these writes, even if no space
+/// is freed.
 pub const DISK_LAST_RESERVE_BYTES: u64 = 24 * MIB as u64;
 
 /// The maximum size of an engine write batch. Larger batches only add latency.
@@ -120,13 +123,13 @@ pub const WRITE_BATCH_BYTES_MAX: usize = 4 * MIB;
 /// "server is busy" error.
 pub const STREAM_COMMANDS_MAX: usize = 16 * KIB;
 
-/// The maximum number of messages on one BatchCommands stream that wait for memory to be decoded.
-/// At this limit the server stops reading the stream. Messages that are too small to need a permit
-/// then take at most 4 MiB.
+/// The maximum number of messages on one BatchCommands stream that may wait for memory quota before
+/// they are decoded. At this limit, the server stops reading the stream. Small messages are read
+/// without a memory permit, so the limit also caps their total size at 4 MiB.
 pub const STREAM_MESSAGES_WAITING_MAX: usize = 64;
 
-/// The maximum number of responses in one BatchCommands message. A message is sent earlier if the
-/// response queue is empty.
+/// The maximum number of responses in one BatchCommands message. A smaller message is sent if no
+/// more responses are queued.
 pub const STREAM_RESPONSES_MAX: usize = 256;
 
 /// The former name of [`STREAM_RESPONSES_MAX`].
@@ -150,22 +153,23 @@ pub const TSO_COUNT_MAX: u32 = (1 << 18) - 1;
 /// How far ahead of the clock the TSO persists its upper bound.
 pub const TSO_WINDOW: Duration = Duration::from_secs(3);
 
-/// How far ahead of the clock high demand may push timestamps before the TSO rejects requests. It
-/// equals the persisted window. Reaching it takes more than 262 million timestamps per second.
+/// How far the TSO may run ahead of the clock under high demand before it rejects requests. The
+/// limit equals [`TSO_WINDOW`]. The TSO only gets ahead if it allocates more than 262 million
+/// timestamps per second.
 pub const TSO_AHEAD_MAX: Duration = TSO_WINDOW;
 
 /// How often the TSO advances its physical time to match the clock.
 pub const TSO_UPDATE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How far a client's timestamp may exceed the latest one that the scheduler has allocated. This is
-/// TiKV's default `storage.max-ts.max-drift`. A store refreshes its bound from the scheduler once
-/// per this interval.
+/// How far a client's timestamp may exceed the latest timestamp that the scheduler has allocated.
+/// The value is TiKV's default `storage.max-ts.max-drift`. It is also the interval at which a store
+/// refreshes its timestamp bound from the scheduler.
 pub const TS_AHEAD_MAX: Duration = Duration::from_secs(60);
 
-/// The number of ids that the scheduler reserves with each durable write.
+/// The number of IDs that the scheduler reserves with each durable write.
 pub const ID_WINDOW: u64 = 1000;
 
-/// How long a restarted scheduler waits for stores to report the highest ids and timestamps that
+/// How long a restarted scheduler waits for stores to report the highest IDs and timestamps that
 /// they have seen. A live store reconnects within [`TRANSPORT_RETRY_MAX`] and scans its regions in
 /// a second or two.
 pub const ID_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -174,17 +178,18 @@ pub const ID_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 #[deprecated(note = "renamed to `ID_RECOVERY_TIMEOUT`")]
 pub const LEARNING_MAX: Duration = ID_RECOVERY_TIMEOUT;
 
-/// The number of ids to skip if unreported ids may be in use. It exceeds the number allocated
-/// between two backups, even years apart, and is negligible in a 64-bit id space.
+/// The number of IDs that the scheduler skips if stores may be using IDs that they have not
+/// reported. It exceeds the number of IDs allocated between two backups, even if the backups are
+/// years apart, and is negligible in a 64-bit ID space.
 pub const IDS_SKIPPED: u64 = 1_000_000;
 
 /// The maximum number of log records buffered for output, about 3 MiB at 200 bytes each. Further
 /// records are dropped, so that logging never blocks the process.
 pub const LOG_RECORDS_WAITING_MAX: usize = 16 * KIB;
 
-/// The capacity of a client's region cache, at about 200 bytes per region. A full cache is cleared.
-/// Refilling it takes one lookup per active region, which is cheaper than maintaining LRU order on
-/// every request.
+/// The capacity of a client's region cache, in regions of about 200 bytes each. The cache is
+/// cleared when it is full. Refilling the cache takes one lookup per active region, which is
+/// cheaper than maintaining LRU order on every request.
 pub const CLIENT_REGIONS_MAX: usize = 100 * KIB;
 
 /// The maximum number of keys or pairs that a client sends in one batch request.
@@ -200,45 +205,45 @@ pub const CLIENT_SCAN_PAGE: usize = KIB;
 /// The maximum number of in-flight requests for one client operation, across all regions.
 pub const CLIENT_REQUESTS_MAX: usize = 32;
 
-/// The maximum number of keys in an async-commit transaction. The primary lock lists all of them,
-/// and resolving an abandoned transaction requires checking each one.
+/// The maximum number of keys in an async-commit transaction. The primary lock lists all keys, and
+/// resolving an abandoned transaction requires checking each key.
 pub const CLIENT_ASYNC_COMMIT_KEYS_MAX: usize = 256;
 
 /// The maximum total key size of an async-commit transaction. See [`CLIENT_ASYNC_COMMIT_KEYS_MAX`].
 pub const CLIENT_ASYNC_COMMIT_BYTES_MAX: usize = 4 * KIB;
 
 /// The lock TTL of a transaction without heartbeats. It is longer than a commit takes, but short
-/// enough to wait out if the client crashes.
+/// enough for other transactions to wait for the locks to expire if the client crashes.
 pub const CLIENT_LOCK_TTL: Duration = Duration::from_secs(3);
 
-/// The lock TTL of a pessimistic transaction, which its client extends with heartbeats. If the
-/// client crashes, other transactions wait for the locks and time out after 20 s by default. The
-/// margin covers a TSO that runs 10% slow while the clock catches up, and the seconds without
-/// timestamps during a scheduler failover.
+/// The lock TTL of a pessimistic transaction. The client extends the TTL with heartbeats. If the
+/// client crashes, the locks must expire before waiting transactions time out, after 20 s by
+/// default. The difference allows for a TSO that runs 10% slow while the clock catches up, and for
+/// a few seconds without timestamps during a scheduler failover.
 pub const CLIENT_LOCK_TTL_PROLONGED: Duration = Duration::from_secs(12);
 
 /// How long a client sends heartbeats for a transaction. A transaction that holds locks for longer
 /// is assumed to be leaked.
 pub const CLIENT_TXN_LIFE: Duration = Duration::from_secs(3600);
 
-/// The maximum number of callers in one client that wait for a timestamp.
+/// The maximum number of callers in one client that may wait for a timestamp at the same time.
 pub const CLIENT_TIMESTAMPS_WAITING_MAX: usize = 16 * KIB;
 
 /// The maximum number of service safe points. It allows a few per backup, changefeed or tenant.
 pub const SERVICE_SAFE_POINTS_MAX: usize = 1000;
 
-/// The maximum size of the service id of a service safe point.
+/// The maximum size of the service ID of a service safe point.
 pub const SERVICE_ID_BYTES_MAX: usize = 256;
 
-/// The maximum number of keyspaces in a cluster. The scheduler holds all of them in memory and can
-/// return them in a single response.
+/// The maximum number of keyspaces in a cluster. The scheduler holds all keyspaces in memory and
+/// can return them in a single response.
 pub const KEYSPACES_MAX: usize = 16 * KIB;
 
 /// The maximum size of the client-supplied config of a keyspace.
 pub const KEYSPACE_CONFIG_BYTES_MAX: usize = KIB;
 
-/// The size of the scheduler's log at which it takes a snapshot, unless the snapshot would be
-/// larger than the log. Replaying this much takes a few milliseconds.
+/// The scheduler takes a snapshot when its log reaches this size, unless the snapshot would be
+/// larger than the log. Replaying a log of this size takes a few milliseconds.
 pub const SCHEDULER_LOG_BYTES: u64 = 4 * MIB as u64;
 
 /// The tick interval of the scheduler's Raft group.
@@ -252,20 +257,21 @@ pub const SCHEDULER_ELECTION_TICKS: u32 = 10;
 /// older entries gets a snapshot.
 pub const SCHEDULER_LOG_BYTES_KEPT: usize = 4 * MIB;
 
-/// The maximum total size of the records waiting for the scheduler's log. It holds more than a
-/// second of region heartbeats from a large cluster. Beyond it, requests are rejected until the
-/// disk catches up.
+/// The maximum total size of the records waiting for the scheduler's log. It is enough for more
+/// than a second of region heartbeats from a large cluster. Above this limit, requests are rejected
+/// until the disk catches up.
 pub const SCHEDULER_LOG_BYTES_WAITING_MAX: usize = 16 * MIB;
 
 /// The minimum weight of a region when the scheduler compares the load of stores. Regions split at
 /// about a hundred times this size.
 pub const REGION_WEIGHT_MIN: u64 = MIB as u64;
 
-/// The maximum weight of a region. The sum over ten million regions does not overflow.
+/// The maximum weight of a region. It is small enough that the total weight of ten million regions
+/// does not overflow.
 pub const REGION_WEIGHT_MAX: u64 = 1 << 39;
 
-/// A store with this much free space is never low on space, regardless of its disk size. It fits
-/// about 80 replicas of typical size. PD uses the same threshold for new clusters.
+/// A store with this much free space is never low on space, regardless of its disk size. This is
+/// enough for about 80 replicas of typical size. PD uses the same threshold for new clusters.
 pub const LOW_SPACE_BYTES: u64 = 8 << 30;
 
 /// How often the scheduler patrols regions for replicas that need repair or balancing.
@@ -278,8 +284,9 @@ pub const PATROL_REGIONS: usize = 128;
 /// within eight seconds.
 pub const PATROL_STEPS: usize = 80;
 
-/// The maximum number of regions checked per patrol step, which matches PD's rate per second. A
-/// larger step would delay timestamp requests, which wait while it runs.
+/// The maximum number of regions checked per patrol step. The resulting number of regions per
+/// second is the same as in PD. A larger step would delay timestamp requests, because they wait
+/// while a step runs.
 pub const PATROL_REGIONS_MAX: usize = 1_280;
 
 /// How long the result of a finished operator can be queried.
@@ -301,16 +308,16 @@ pub const STORE_OPERATOR_STEPS_WAITING_MAX: usize = KIB;
 #[deprecated(note = "renamed to `STORE_OPERATOR_STEPS_WAITING_MAX`")]
 pub const ORDERS_OF_STORE_WAITING_MAX: usize = STORE_OPERATOR_STEPS_WAITING_MAX;
 
-/// The maximum number of region heartbeats from one stream that wait for the scheduler's log
-/// together. They share one fsync.
+/// The maximum number of region heartbeats from one stream that may wait for the scheduler's log at
+/// the same time. These heartbeats share one fsync.
 pub const REGION_HEARTBEATS_WAITING_MAX: usize = 256;
 
-/// The maximum number of regions with a heartbeat waiting to be sent to the scheduler. It covers
-/// all regions of a store, at about 300 bytes each. Further heartbeats are dropped, and all regions
-/// are reported again once the queue drains.
+/// The maximum number of regions with a heartbeat waiting to be sent to the scheduler. It is enough
+/// for all regions of a store, at about 300 bytes each. Further heartbeats are dropped, and all
+/// regions are reported again once the queue drains.
 pub const REGION_REPORTS_WAITING_MAX: usize = 64 * KIB;
 
-/// The maximum number of splits for which a store concurrently requests ids from the scheduler.
+/// The maximum number of splits for which a store concurrently requests IDs from the scheduler.
 /// Other regions retry at their next split check.
 pub const SPLITS_IN_FLIGHT_MAX: usize = 64;
 
@@ -326,18 +333,18 @@ pub const LOCK_WAITS_MAX: usize = 10_000;
 /// are skipped and retried later.
 pub const REGION_LOOKUPS_MAX: usize = 16;
 
-/// The maximum number of new regions that one split request may allocate ids for. It matches the
+/// The maximum number of new regions that one split request may allocate IDs for. It matches the
 /// largest pre-split request that clients send.
 pub const SPLIT_REGIONS_MAX: u32 = 4 * KIB as u32;
 
 /// The maximum number of queued Raft messages per target store, counted separately for appends and
-/// other messages. It holds six rounds of heartbeats for 10,000 regions. Further messages are
-/// dropped, and Raft retransmits them if needed.
+/// other messages. It is enough for six rounds of heartbeats for 10,000 regions. Further messages
+/// are dropped, and Raft retransmits them if needed.
 pub const TRANSPORT_MESSAGES_WAITING_MAX: usize = 64 * KIB;
 
 /// The maximum total size of the queued Raft messages, enough for the full append windows of two
-/// regions. A store that cannot keep up with this is lagging anyway, and messages that queued for
-/// longer would be stale on arrival.
+/// regions. A larger queue would not help. If the queue fills up, the target store is lagging
+/// anyway, and messages that waited longer would be stale on arrival.
 pub const TRANSPORT_BYTES_WAITING_MAX: usize = 32 * MIB;
 
 /// The maximum size of a batch of Raft messages, unless a single message is larger. It is large
@@ -347,9 +354,9 @@ pub const TRANSPORT_BATCH_BYTES: usize = 256 * KIB;
 /// The initial backoff before reconnecting to another store. A restart takes about this long.
 pub const TRANSPORT_RETRY_MIN: Duration = Duration::from_millis(50);
 
-/// The maximum reconnect backoff, which bounds how long a restarted store waits for its peers to
-/// reconnect. It is also how often a store asks the scheduler for the address of an unreachable
-/// store.
+/// The maximum reconnect backoff. It bounds how long a restarted store waits for other stores to
+/// reconnect. It is also the interval at which a store asks the scheduler for the address of an
+/// unreachable store.
 pub const TRANSPORT_RETRY_MAX: Duration = Duration::from_secs(2);
 
 /// The timeout for connecting to another store.
@@ -359,21 +366,21 @@ pub const TRANSPORT_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// paused process is detected after twice this time.
 pub const TRANSPORT_PING_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The timeout for the scheduler's reachability check when a store registers. It must be below the
-/// three seconds that the store waits for the response.
+/// The timeout for the scheduler's reachability check when a store registers. It must be shorter
+/// than the store's three-second timeout for the registration request.
 pub const STORE_CALLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a running store starts a new incarnation. A rollback of its data by less than this may
-/// go undetected. Each incarnation costs one fsync of the store's engine and one of the scheduler's
-/// log.
+/// How often a running store starts a new incarnation. If the store's data is rolled back by less
+/// than this interval, the rollback may go undetected. Each incarnation costs one fsync of the
+/// store's engine and one fsync of the scheduler's log.
 pub const INCARNATION_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The chunk size for snapshot transfers. With 4 concurrent sends and 4 receives, the chunks take 4
-/// MiB.
+/// The chunk size for snapshot transfers. With 4 concurrent sends and 4 concurrent receives, the
+/// chunks use 4 MiB of memory.
 pub const SNAPSHOT_PART_BYTES: usize = 512 * KIB;
 
-/// The maximum number of snapshots that a store sends concurrently. Each one competes with requests
-/// for disk reads.
+/// The maximum number of snapshots that a store sends concurrently. Each transfer competes with
+/// client requests for disk reads.
 pub const SNAPSHOT_SENDS_MAX: usize = 4;
 
 /// The maximum number of snapshots that a store receives concurrently, from all other stores
@@ -384,31 +391,31 @@ pub const SNAPSHOT_RECEIVES_MAX: usize = 4;
 /// regenerated when Raft retries.
 pub const SNAPSHOT_SENDS_WAITING_MAX: usize = 256;
 
-/// How long a snapshot may wait to be sent. This is half the time after which Raft requests a new
-/// one.
+/// How long a snapshot may wait to be sent. Raft requests a new snapshot after twice this time.
 pub const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// How long a snapshot transfer may stall before it is aborted.
 pub const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(20);
 
 /// The minimum snapshot transfer rate. A slower transfer is aborted, because the log that the
-/// receiver needs afterwards keeps growing.
+/// receiver must replay after the snapshot keeps growing during the transfer.
 pub const SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = MIB as u64;
 
 /// How long a graceful shutdown waits for in-flight requests.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum number of reads that wait for a region's new leader to commit its first entry.
+/// The maximum number of reads that may wait for a region's new leader to commit its first entry.
 /// Further reads get a "server is busy" error.
 pub const EARLY_READS_MAX: usize = 1024;
 
-/// The maximum number of follower ReadIndex requests, across all regions of a store, that wait for
-/// in-flight commits at or below their timestamps. The oldest are dropped first, because their
-/// followers have either retried or timed out.
+/// The maximum number of follower ReadIndex requests that may wait on a store, across all regions.
+/// A request waits for in-flight commits at or below its timestamp. At the limit, the oldest
+/// request is dropped, because its follower has probably retried or timed out.
 pub const HELD_READS_MAX: usize = 4096;
 
 /// The maximum nesting depth of a coprocessor expression. `a = 1 OR a = 2 OR ...` nests one level
-/// per condition. Each level can hold one column of a batch, for a total of 24 MiB.
+/// per condition. During evaluation, each level can hold one column of a batch, so the maximum
+/// depth can use 24 MiB of memory.
 pub const EXPRESSION_DEPTH_MAX: usize = 1000;
 
 const _: () = assert!(VALUE_BYTES_MAX + KEY_BYTES_MAX < ENTRY_BYTES_MAX);

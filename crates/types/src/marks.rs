@@ -1,16 +1,16 @@
 //! Instrumentation macros for deterministic simulation testing.
 //!
-//! - [`sometimes!`](crate::sometimes) is a coverage probe for a rare event. The simulator counts it
-//!   and fails if it never fires.
+//! - [`sometimes!`](crate::sometimes) is a coverage probe for a rare event. The simulator counts
+//!   the hits, and fails if the probe is never hit.
 //! - [`buggify!`](crate::buggify) is a fault injection point, e.g. for a short message, an early
-//!   timeout or a full queue. The injected behaviour must be legal.
-//! - [`mutant!`](crate::mutant) reintroduces a known bug, to verify that the tests catch it.
-//! - [`pause!`](crate::pause) is a preemption point in `async` code. A simulator that polls futures
-//!   sequentially would otherwise never explore that interleaving.
+//!   timeout or a full queue. The injected behaviour must be something that can also happen in
+//!   production.
+//! - [`mutant!`](crate::mutant) reintroduces a known bug, to verify that the tests catch the bug.
+//! - [`pause!`](crate::pause) is a preemption point in `async` code. The simulator polls futures
+//!   sequentially, so it needs these points to explore other interleavings.
 //!
-//! Without this crate's `sim` and `mutants` features, the macros expand to the constants `()`,
-//! `false`, `false` and `()` and have no runtime cost. Production binaries never enable these
-//! features.
+//! Without this crate's `sim` and `mutants` features, the macros expand to `()` or `false` and have
+//! no runtime cost. Production binaries never enable these features.
 //!
 //! All state is thread-local, so that parallel simulations do not interfere with each other.
 
@@ -74,7 +74,7 @@ mod sim {
     }
 
     /// Returns the wakers of the futures that paused on this thread since the last call. The caller
-    /// must eventually wake each of them.
+    /// must eventually wake each future.
     pub fn take_paused() -> Vec<Waker> {
         PAUSED.with_borrow_mut(std::mem::take)
     }

@@ -8,8 +8,8 @@ use crate::{Bytes, Cf, KeyRange};
 /// Keys and values are in stored form (docs/internals/formats.md).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Modify {
-    /// Sets `key` to `value`, replacing any existing value. An empty value is stored like any
-    /// other.
+    /// Sets `key` to `value`, replacing any existing value. An empty value is valid and does not
+    /// delete the key.
     Put {
         /// The column family to write to.
         cf: Cf,

@@ -44,7 +44,7 @@ impl PeerRole {
 /// A region's replica on one store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Peer {
-    /// The peer's id, which is never reused after the peer is removed.
+    /// The peer's ID, which is never reused after the peer is removed.
     pub id: PeerId,
     /// The store that hosts the peer.
     pub store_id: StoreId,
@@ -78,10 +78,10 @@ impl fmt::Display for RegionEpoch {
 /// A contiguous key range and the peers that replicate it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Region {
-    /// The region's id.
+    /// The region's ID.
     pub id: RegionId,
-    /// The range of stored keys: raw user keys in V1 raw mode, and memcomparable keys otherwise.
-    /// Empty bounds are unbounded.
+    /// The range of stored keys. The bounds are plain user keys in V1 raw mode, and memcomparable
+    /// keys in all other modes. An empty start or end is unbounded.
     pub range: KeyRange,
     /// The version of the region's membership and range.
     pub epoch: RegionEpoch,

@@ -1,19 +1,19 @@
 //! Store incarnations, which let the scheduler detect a store that starts from a stale copy of its
 //! data.
 //!
-//! A store generates a new incarnation on each start and periodically while it runs. It persists
-//! the incarnation and then reports it to the scheduler, which records the latest one for each
-//! store. If a store's data does not contain that incarnation, the data is an old copy or was
-//! rolled back. The store may then have forgotten votes and acknowledged writes, so it must not
-//! rejoin its Raft groups.
+//! A store generates a new incarnation on each start and periodically while it runs. The store
+//! persists the incarnation and then reports it to the scheduler. The scheduler records the latest
+//! incarnation of each store. If a store's data does not contain the recorded incarnation, the data
+//! is an old copy or was rolled back. The store may then have lost votes and acknowledged writes,
+//! so it must not rejoin its Raft groups.
 //!
 //! Two rules keep a valid store from being rejected:
 //!
 //! - The scheduler's response can be lost, so the store remembers every incarnation that it has
-//!   proposed since the last confirmed one.
-//! - The scheduler's own data can be stale, so a store whose last confirmed incarnation is ahead of
-//!   the scheduler's is accepted. Unconfirmed proposals do not count here, because a stale copy
-//!   that restarts repeatedly produces many of them.
+//!   proposed since the last confirmation.
+//! - The scheduler's own data can be stale, so a store is accepted if its last confirmed
+//!   incarnation is newer than the scheduler's record. Unconfirmed proposals are ignored in this
+//!   comparison, because a stale copy that restarts repeatedly produces many proposals.
 
 use crate::{
     FeatureLevel,
@@ -29,15 +29,16 @@ pub struct Incarnation {
     pub number: u64,
 }
 
-/// The maximum number of unconfirmed proposals that a store remembers. The oldest is dropped first.
-/// That only matters if its response was lost and this many later proposals also went unconfirmed.
+/// The maximum number of unconfirmed proposals that a store remembers. At the limit, the oldest
+/// proposal is dropped. Dropping a proposal is harmful only if the scheduler recorded it, the
+/// response was lost, and none of the later proposals reached the scheduler.
 const PROPOSED_MAX: usize = 64;
 
 /// The persisted state of a store's registration with the scheduler.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegistrationState {
     /// The highest cluster feature level that the store has seen. A scheduler with stale data
-    /// recovers the level from it.
+    /// recovers the level from this field.
     pub level: FeatureLevel,
     /// The last incarnation that the scheduler confirmed.
     pub confirmed: Option<Incarnation>,
@@ -64,8 +65,8 @@ impl RegistrationState {
     /// The feature level from which stores persist this state.
     pub const SINCE: FeatureLevel = FeatureLevel(2);
 
-    /// Proposes a new incarnation with the given random `number`. It takes effect once it is
-    /// durable and the scheduler has confirmed it.
+    /// Proposes a new incarnation with the given random `number`. The incarnation takes effect once
+    /// it is durable and the scheduler has confirmed it.
     pub fn propose(&mut self, number: u64) {
         let last = self.newest().map_or(0, |newest| newest.counter);
         if self.proposed.len() == PROPOSED_MAX {
@@ -85,7 +86,7 @@ impl RegistrationState {
         self.proposed.last().copied().or(self.confirmed)
     }
 
-    /// Checks whether the store's data is current. `known` is the latest incarnation that the
+    /// Checks whether the store's data is current. `recorded` is the latest incarnation that the
     /// scheduler has recorded for the store.
     pub fn verdict(&self, known: Incarnation) -> Verdict {
         if self.confirmed.iter().chain(&self.proposed).any(|own| *own == known) {

@@ -15,7 +15,7 @@ pub const LOGICAL_END: u64 = 1 << LOGICAL_BITS;
 impl TimeStamp {
     /// The zero timestamp, which means "unset".
     pub const ZERO: TimeStamp = TimeStamp(0);
-    /// The largest timestamp. A read at it returns the latest version.
+    /// The largest timestamp. A read at this timestamp returns the latest version.
     pub const MAX: TimeStamp = TimeStamp(u64::MAX);
 
     /// Builds a timestamp from its parts. `logical` must be less than [`LOGICAL_END`].

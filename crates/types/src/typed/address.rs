@@ -32,8 +32,8 @@ impl Address {
         self.ip().is_some_and(|ip| ip.is_unspecified())
     }
 
-    /// Returns true for loopback IP addresses and `localhost`. Other host names are not resolved
-    /// and count as non-loopback.
+    /// Returns true for loopback IP addresses and `localhost`. Other host names are not resolved,
+    /// and are treated as non-loopback.
     pub fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
     }
@@ -67,8 +67,8 @@ pub fn host_port(text: &str) -> Result<&str, AddressError> {
     parts(text).map(|(host_port, ..)| host_port)
 }
 
-/// Like [`host_port`], but also accepts `https` URLs, for use when TLS is configured. The scheme is
-/// ignored, so that address lists can be updated after a cluster has migrated to TLS.
+/// Like [`host_port`], but also accepts `https` URLs, for use when TLS is configured. The scheme
+/// has no effect, so `http` URLs keep working after a cluster has migrated to TLS.
 ///
 /// # Errors
 /// Returns `Malformed` if there is no valid host and port.

@@ -1,7 +1,7 @@
 //! Parses and formats byte sizes such as `256MiB`, `1GiB` and `96MB`.
 //!
-//! All units are powers of 1024, so `MB` means MiB. TiKV parses sizes the same way, and its
-//! configuration files must keep their meaning.
+//! All units are powers of 1024, so `MB` means MiB. This matches TiKV, so that a TiKV configuration
+//! file has the same meaning in tinykv.
 
 use std::{fmt, str::FromStr};
 
