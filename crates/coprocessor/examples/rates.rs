@@ -1,6 +1,6 @@
 //! Single-core coprocessor benchmark over an in-memory table. Reports scan throughput in rows per
-//! second and point query latency. It measures thread CPU time, so other load on the machine has
-//! little effect.
+//! second, and point query latency. The benchmark measures thread CPU time, so other load on the
+//! machine has little effect.
 //!
 //! ```text
 //! cargo run --release -p coprocessor --example rates [plan name filter]
@@ -28,7 +28,7 @@ const ROUNDS: usize = 10;
 /// Number of point lookups per round.
 const POINTS: u32 = 100_000;
 
-/// MySQL type codes, in column id order, of the table
+/// The MySQL type codes of the columns, ordered by column ID. The table is
 /// `id BIGINT PRIMARY KEY, a INT, b VARCHAR(32), c DOUBLE, g INT, KEY ia (a)`.
 const TYPES: [i32; 5] = [8, 3, 15, 5, 3];
 const ID: usize = 0;

@@ -1,8 +1,8 @@
 //! Batches of rows passed between executors.
 //!
 //! A batch holds rows in their encoded form (see [`rows`](crate::rows)). A column is decoded when
-//! an expression first reads it, and only for the rows still selected at that point. Filters shrink
-//! the selection vector and never move row data.
+//! an expression first reads the column, and only for the rows that are still selected at that
+//! point. Filters shrink the selection vector and never move row data.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -14,8 +14,8 @@ use crate::rows::{Decoded, Schema, put_record};
 
 /// Maximum number of rows per batch, chosen so that decoded columns fit in the CPU cache.
 pub(crate) const ROWS_MAX: usize = 1024;
-/// A batch is full once its encoded rows and decoded strings reach this many bytes, regardless of
-/// its row count.
+/// A batch is full once its encoded rows and decoded strings reach this many bytes, even if it has
+/// fewer than [`ROWS_MAX`] rows.
 const BYTES_MAX: usize = 1 << 20;
 
 /// A batch of rows with a selection vector.
@@ -34,7 +34,7 @@ pub(crate) struct Batch {
 /// Row positions within a batch, in ascending order.
 #[derive(Clone, Debug)]
 pub(crate) enum Positions<'a> {
-    /// All positions from 0 up to the given length.
+    /// All positions in `0..len`, where `len` is the variant's value.
     All(usize),
     /// An explicit list of positions.
     Subset(Cow<'a, [u32]>),
@@ -111,8 +111,8 @@ impl Batch {
         self.rows.memory() + columns.sum::<usize>() + self.len() * size_of::<u32>()
     }
 
-    /// Decodes the columns at `indexes` eagerly as each record is pushed, so the encoded row need
-    /// not be retained for them.
+    /// Marks the columns at `indexes` for eager decoding. These columns are decoded as each record
+    /// is pushed, so reading them does not require the encoded row.
     pub(crate) fn decode_eagerly(&mut self, indexes: &[usize], capacity: usize) -> Result<()> {
         for &index in indexes {
             self.columns.push(Decoded::new(&self.schema, index, capacity)?);
@@ -134,7 +134,7 @@ impl Batch {
         Ok(())
     }
 
-    /// Appends a row, which `write` encodes into the given buffer.
+    /// Appends a row. `write` must append the row's encoding to the buffer that it receives.
     pub(crate) fn push_row(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         self.rows.push_with(write);
         self.len += 1;
@@ -204,7 +204,8 @@ impl Batch {
         &decoded.expect("executor must load a column before reading it").column
     }
 
-    /// Returns the encoded row at `position`. It can be pushed to any batch with the same schema.
+    /// Returns the encoded row at `position`. The row can be pushed to any batch with the same
+    /// schema.
     pub(crate) fn row(&self, position: usize) -> &[u8] {
         self.rows.get(position)
     }

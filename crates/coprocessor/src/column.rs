@@ -15,7 +15,8 @@ impl Blobs {
         self.push_with(|data| data.extend_from_slice(blob));
     }
 
-    /// Appends a byte string, which `write` writes into the given buffer.
+    /// Appends a byte string. `write` must append the string's bytes to the buffer that it
+    /// receives.
     pub(crate) fn push_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.data);
         self.ends.push(self.data.len());
@@ -105,7 +106,7 @@ impl Column {
         self.push_datum(Datum::Int(value))
     }
 
-    /// Appends a datum. Fails if it does not match the column type.
+    /// Appends a datum. Fails if the datum does not match the column type.
     pub(crate) fn push_datum(&mut self, datum: Datum<'_>) -> Result<(), DecodeError> {
         match (&mut self.values, datum) {
             (Values::Int(values), Datum::Int(value)) => values.push(value),
@@ -125,7 +126,7 @@ impl Column {
         self.nulls.push(true);
     }
 
-    /// Pads the column to `len` rows with placeholders, which stand in for unselected rows.
+    /// Pads the column to `len` rows. The placeholder values fill the positions of unselected rows.
     pub(crate) fn pad(&mut self, len: usize) {
         match &mut self.values {
             Values::Int(values) => values.resize(len, 0),

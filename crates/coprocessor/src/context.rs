@@ -27,8 +27,8 @@ pub(crate) struct Context<'a> {
     warning_count: i64,
 }
 
-/// The budget is rechecked each time memory grows by this many bytes. Producing data takes time, so
-/// this also paces the deadline checks.
+/// The budget is rechecked each time memory usage grows by this many bytes. The same check enforces
+/// the deadline, so a request that keeps producing data cannot overrun its deadline for long.
 const CHECK_INTERVAL_BYTES: usize = 1 << 20;
 /// The default limit on warnings in a response. Matches TiKV.
 const DEFAULT_MAX_WARNINGS: u64 = 64;

@@ -6,8 +6,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// A coprocessor request error. The variant determines how the client should react.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Reading from storage failed, either on a lock or with an engine error. After a lock error,
-    /// the client resolves the lock and retries.
+    /// Reading from storage failed because of a lock or an engine error. After a lock error, the
+    /// client resolves the lock and retries.
     #[error(transparent)]
     Read(#[from] txn::Error),
     /// A MySQL evaluation error, such as 1690 for an overflowing sum. The SQL statement fails with

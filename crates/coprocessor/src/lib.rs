@@ -1,10 +1,10 @@
 //! The coprocessor executes pushed-down SQL plans on the store, so that only the results cross the
 //! network.
 //!
-//! A SQL layer such as TinySQL stores tables as key-value pairs (see [`codec`]). It sends a DAG
-//! request with key ranges and a timestamp, and receives the result rows. The request's plan is a
-//! chain of executors that starts with a scan. The SQL layer can also request statistics with
-//! [`analyze()`].
+//! A SQL layer such as TinySQL stores tables as key-value pairs (see [`codec`]). The SQL layer
+//! sends a DAG request with key ranges and a timestamp, and receives the result rows. The request's
+//! plan is a chain of executors that starts with a scan. The SQL layer can also request statistics
+//! with [`analyze()`].
 //!
 //! # Execution
 //!
@@ -17,10 +17,11 @@
 //! - Rows move in batches of increasing size. This keeps point queries cheap and amortises the
 //!   per-batch overhead of long scans.
 //! - Columns are decoded lazily. Expressions are compiled once into vectorised steps.
-//! - [`Budget`] is checked after each batch. It enforces the deadline, cancellation and the memory
-//!   limit.
+//! - [`Budget`] is checked after each batch. The budget enforces the deadline, cancellation and the
+//!   memory limit.
 //!
-//! This crate is a pure core: it never waits, and has no access to the clock or the network.
+//! This crate does no I/O of its own: it never waits, and has no access to the clock or the
+//! network.
 #![forbid(unsafe_code)]
 
 mod analyze;

@@ -10,13 +10,14 @@ use crate::context::Context;
 
 /// Maximum number of rows per chunk. Clients accept chunks of any size.
 const CHUNK_ROWS: usize = 1024;
-/// A chunk is full once it reaches this many bytes, regardless of its row count.
+/// A chunk is full once it reaches this many bytes, even if it has fewer than [`CHUNK_ROWS`] rows.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Builds an encoded response from batches of rows.
 ///
-/// Concatenating protobuf messages merges their fields. Each full chunk can therefore be encoded
-/// immediately, and a response as large as a region is held in memory only once.
+/// Concatenated protobuf messages decode as one message with the fields of all of them. Each full
+/// chunk can therefore be encoded immediately as its own message. This avoids holding two copies of
+/// the response, which can be as large as a region.
 #[derive(Debug)]
 pub(crate) struct ResponseBuilder {
     /// The offsets of the output columns, in output order.
@@ -43,8 +44,8 @@ impl ResponseBuilder {
         }
         for position in batch.positions().iter() {
             let (row, ends) = (batch.row(position), &mut self.ends);
-            // The stored size usually approximates the output size, so a point query allocates only
-            // once.
+            // A row's stored size is usually close to its output size, so reserving that much lets
+            // a point query allocate only once.
             self.rows.reserve(row.len());
             batch.schema().write(row, &self.offsets, ends, &mut self.rows, cx)?;
             self.row_count += 1;

@@ -41,7 +41,7 @@ pub(crate) enum RowSource {
 pub(crate) struct ColumnInfo {
     /// The column's evaluation type, or the MySQL type code if the type is unsupported.
     pub(crate) ty: Result<Type, i32>,
-    /// The column id used in encoded records.
+    /// The column ID used in encoded records.
     pub(crate) id: i64,
     /// Whether the column holds the row handle.
     pub(crate) is_handle: bool,
@@ -63,8 +63,8 @@ pub(crate) struct Decoded {
     /// The column's offset in the schema.
     pub(crate) index: usize,
     pub(crate) column: Column,
-    /// The position of the cell in the previous row. Rows of a table usually share a layout, so
-    /// this avoids a search.
+    /// The position at which this column's cell was found in the previous row. Rows of a table
+    /// usually share a layout, so trying this position first avoids a search.
     hint: usize,
 }
 
@@ -79,7 +79,7 @@ impl Decoded {
     }
 }
 
-/// An error from processing a row, before the row's key is attached to it.
+/// An error from processing a row. It does not include the row's key, which is added later.
 enum RowFailure {
     Decode(DecodeError),
     Other(Error),

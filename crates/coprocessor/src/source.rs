@@ -14,8 +14,8 @@ pub enum Direction {
     Reverse,
 }
 
-/// A snapshot of user keys and values. A read fails if it encounters a lock that may hide a visible
-/// value.
+/// A snapshot of user keys and values. A read fails if it encounters the lock of a transaction that
+/// may commit at or before the snapshot's timestamp.
 pub trait Source {
     /// Starts a scan of `range` in `direction`. If `keys_only` is set, the source may omit values.
     fn seek(&mut self, range: &KeyRange, direction: Direction, keys_only: bool) -> Result<()>;
@@ -28,9 +28,9 @@ pub trait Source {
     fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>>;
 }
 
-/// The resource budget of a request. It is checked after every batch of rows.
+/// The resource budget of a request. The coprocessor checks the budget after every batch of rows.
 pub trait Budget {
-    /// Checks whether the request may continue, given its total memory usage of `bytes`.
+    /// Checks whether the request may continue. `bytes` is the request's total memory usage.
     ///
     /// # Errors
     /// Returns an error such as [`Aborted`](crate::Error::Aborted) if the request must stop.

@@ -49,7 +49,7 @@ impl Type {
 }
 
 impl Kind {
-    /// Returns the type of this kind with the given signedness, which only affects integers.
+    /// Returns the evaluation type for this kind. `is_unsigned` only affects integers.
     pub(crate) fn signed(self, is_unsigned: bool) -> Type {
         match self {
             Kind::Int if is_unsigned => Type::Uint,
@@ -94,6 +94,7 @@ const INT24: i32 = 9;
 const YEAR: i32 = 13;
 const VARCHAR: i32 = 15;
 const BIT: i32 = 16;
-/// The first of the four BLOB/TEXT type codes. The codes for VARBINARY and CHAR follow them.
+/// The first of the four BLOB/TEXT type codes (249 to 252). They are followed by VARBINARY (253)
+/// and CHAR (254), so all codes in `TINY_BLOB..=STRING` are byte strings.
 const TINY_BLOB: i32 = 249;
 const STRING: i32 = 254;

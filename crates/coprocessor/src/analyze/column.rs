@@ -66,8 +66,8 @@ impl Column {
 struct Sample {
     capacity: usize,
     offered: u64,
-    /// The sampled values with their sequence numbers. An oversized value is stored as an empty
-    /// placeholder.
+    /// The sampled values with their sequence numbers. A value larger than [`SAMPLED_BYTES_MAX`] is
+    /// stored as an empty placeholder.
     chosen: Vec<(u64, Vec<u8>)>,
     bytes: usize,
 }

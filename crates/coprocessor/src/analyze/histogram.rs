@@ -16,7 +16,7 @@ pub(super) struct Histogram {
 
 #[derive(Debug)]
 struct Bucket {
-    /// The cumulative number of values in this bucket and all earlier ones.
+    /// The cumulative number of values in this bucket and all earlier buckets.
     count: i64,
     lower: Vec<u8>,
     upper: Vec<u8>,

@@ -15,7 +15,7 @@ use crate::{
 pub(super) struct IndexStatistics {
     table: i64,
     index: i64,
-    /// The number of indexed columns. In a key, the handle may follow them.
+    /// The number of indexed columns. An index key may contain the handle after these columns.
     columns: usize,
     histogram: Histogram,
     counts: Option<CountSketch>,
@@ -23,7 +23,8 @@ pub(super) struct IndexStatistics {
 }
 
 impl IndexStatistics {
-    /// Parses a `tipb::AnalyzeIndexReq`. The table and index ids are taken from the key `start`.
+    /// Parses a `tipb::AnalyzeIndexReq`. The table and index IDs are decoded from `start`, the
+    /// start key of the first range.
     pub(super) fn new(
         request: &[u8],
         start: &[u8],

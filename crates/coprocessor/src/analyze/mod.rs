@@ -6,14 +6,14 @@
 //! | columns | an FM sketch, a count-min sketch and a sample per column, and a histogram of the handle |
 //!
 //! A response covers one region. The client merges the responses of all regions, so every store
-//! must compute them the same way. Buckets, hashes and their order match the TinyKV course's store
-//! byte for byte. There are three exceptions, where this module does what TinySQL expects and the
-//! course's store does not:
+//! must compute statistics in the same way. Buckets, hashes and their order match the TinyKV
+//! course's store byte for byte, with three exceptions. In these cases, the course's store differs
+//! from what TinySQL expects, and this module follows TinySQL:
 //!
 //! - NULLs in a column are counted separately. They are not counted as values and are not sampled.
 //! - For a multi-column index, the count-min sketch counts every column prefix as well as the full
-//!   entry. TinySQL uses this to estimate `a = 1` from an index on `(a, b)`.
-//! - A request may contain any number of ranges, which are scanned in order.
+//!   entry. TinySQL uses the prefix counts to estimate `a = 1` from an index on `(a, b)`.
+//! - A request may contain any number of ranges. The ranges are scanned in order.
 
 mod column;
 mod histogram;
@@ -42,12 +42,13 @@ use table::TableStatistics;
 /// The ranges must be in ascending order and cover the records of one table or the entries of one
 /// index.
 ///
-/// Sampling is deterministic, because a core has no source of randomness. The seed is derived from
-/// the request and the start key of the first range. Repeating a request on a region gives the same
-/// response, while different regions use different seeds.
+/// Sampling is deterministic, because this crate has no source of randomness. The seed is derived
+/// from the request and the start key of the first range. Repeating a request on a region gives the
+/// same response, while different regions use different seeds.
 ///
 /// # Errors
-/// See [`Error`].
+/// Returns an [`Error`] if the request is invalid or unsupported, a read fails, a row is corrupt,
+/// or the budget is exceeded.
 pub fn analyze(
     request: Bytes,
     ranges: &[KeyRange],
@@ -114,8 +115,8 @@ fn scan<S: Statistics>(
 ) -> Result<Vec<u8>> {
     /// The amount of work between budget checks, measured in bytes read plus counters updated.
     const WORK_PER_CHECK: usize = 1 << 20;
-    /// The minimum work charged per pair or range, so that the budget is checked at least every
-    /// 1,024 of them.
+    /// The minimum work charged per key-value pair or range. It ensures that the budget is checked
+    /// at least once every 1,024 pairs or ranges.
     const MIN_WORK: usize = 1 << 10;
 
     let mut work = 0_usize;
@@ -144,15 +145,16 @@ fn corrupt(key: &[u8]) -> impl Fn(DecodeError) -> Error {
     move |error| Error::Corrupt { key: key.to_vec(), why: error.to_string() }
 }
 
-/// Parses the size field called `name`, which must be at least `min`.
+/// Parses a size field and checks that the value is at least `min`. `name` is the field name for
+/// the error message.
 fn size(field: Field<'_>, min: usize, name: &str) -> Result<usize> {
     let size = field.number()? as i64;
     let valid = usize::try_from(size).ok().filter(|size| min <= *size);
     valid.ok_or_else(|| Error::Invalid(format!("{name} must be at least {min}, got {size}")))
 }
 
-/// Allocates a count-min sketch. Returns `None` if either dimension is zero, which means that no
-/// sketch was requested.
+/// Allocates a count-min sketch. Returns `None` if `depth` or `width` is zero, because the request
+/// then does not ask for a sketch.
 fn count_sketch(depth: usize, width: usize, cx: &mut Context<'_>) -> Result<Option<CountSketch>> {
     if depth == 0 || width == 0 {
         return Ok(None);

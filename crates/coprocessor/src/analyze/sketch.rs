@@ -7,8 +7,9 @@ use rustc_hash::FxHashSet;
 use super::murmur;
 use crate::codec::datum;
 
-/// A Flajolet-Martin (FM) sketch, which estimates the number of distinct values. It keeps only
-/// hashes whose masked low bits are zero, and widens the mask whenever the set grows too large.
+/// A Flajolet-Martin (FM) sketch, which estimates the number of distinct values. The sketch keeps a
+/// hash only if `hash & mask` is zero. Whenever the set of hashes grows too large, the mask is
+/// widened by one bit.
 #[derive(Debug)]
 pub(super) struct DistinctSketch {
     max_size: usize,
@@ -18,13 +19,13 @@ pub(super) struct DistinctSketch {
 }
 
 impl DistinctSketch {
-    /// Creates a sketch that keeps roughly `max_size` hashes at most.
+    /// Creates a sketch that keeps at most about `max_size` hashes.
     pub(super) fn new(max_size: usize) -> DistinctSketch {
         DistinctSketch { max_size, mask: 0, hashes: FxHashSet::default(), buffer: Vec::new() }
     }
 
-    /// Adds an encoded datum. To match the reference implementation, the datum is encoded again as
-    /// a byte string before hashing.
+    /// Adds an encoded datum. The datum is wrapped in a byte string datum before hashing, so that
+    /// the hashes match TinySQL's.
     pub(super) fn insert(&mut self, value: &[u8]) {
         self.buffer.clear();
         datum::write_bytes(&mut self.buffer, value);
@@ -50,8 +51,8 @@ impl DistinctSketch {
     }
 }
 
-/// A count-min sketch, which estimates the frequency of a value. Each row hashes the value to one
-/// counter, which other values may share.
+/// A count-min sketch, which estimates the frequency of a value. In each row of the sketch, a value
+/// hashes to one counter. Different values may share a counter.
 #[derive(Debug)]
 pub(super) struct CountSketch {
     width: usize,
@@ -59,7 +60,7 @@ pub(super) struct CountSketch {
 }
 
 impl CountSketch {
-    /// Creates a sketch with `depth` rows of `width` counters. Both must be non-zero.
+    /// Creates a sketch with `depth` rows of `width` counters. Both dimensions must be non-zero.
     pub(super) fn new(depth: usize, width: usize) -> CountSketch {
         CountSketch { width, counters: vec![0; depth * width] }
     }

@@ -21,7 +21,7 @@ pub(super) struct TableStatistics {
     offsets: Vec<usize>,
     /// The histogram of the first column, if that column is the handle.
     handles: Option<Histogram>,
-    /// The collectors for the remaining columns.
+    /// The collectors for all columns that `handles` does not cover.
     columns: Vec<Column>,
     depth: usize,
     rng: Rng,
@@ -31,7 +31,8 @@ pub(super) struct TableStatistics {
 }
 
 impl TableStatistics {
-    /// Parses a `tipb::AnalyzeColumnsReq`. The table id is taken from the key `start`.
+    /// Parses a `tipb::AnalyzeColumnsReq`. The table ID is decoded from `start`, the start key of
+    /// the first range.
     pub(super) fn new(
         request: &[u8],
         start: &[u8],
@@ -105,8 +106,8 @@ impl Statistics for TableStatistics {
     }
 
     fn counters(&self) -> usize {
-        /// The estimated per-column cost of everything but the count-min sketch, in counter
-        /// updates.
+        /// The estimated cost of processing one cell, excluding the count-min sketch. The unit is
+        /// the cost of one counter update.
         const BASE_COST: usize = 10;
         self.columns.len().saturating_mul(self.depth.saturating_add(BASE_COST))
     }

@@ -27,8 +27,8 @@ const REAL: u8 = 5;
 const INT: u8 = 8;
 const UINT: u8 = 9;
 
-/// The encoded length of a memcomparable byte string with a single 8-byte group. Such a string is
-/// contiguous and can be decoded without copying.
+/// The encoded length of a memcomparable byte string with a single 8-byte group. A single group
+/// contains no markers between its bytes, so it can be decoded without copying.
 const ONE_GROUP: usize = types::key::encoded_len(0);
 /// The maximum length of a 64-bit varint, at 7 bits per byte.
 const LONGEST_VARINT: usize = 10;
@@ -148,7 +148,7 @@ pub fn take_encoded<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], DecodeError> {
 const UNKNOWN_FLAG: DecodeError =
     DecodeError::Invalid("datum: unknown flag, expected 0 to 5, 8 or 9");
 
-/// Maps a signed integer to an unsigned one, preserving order.
+/// Maps a signed integer to an unsigned integer, preserving order.
 pub(super) fn ordered_int(value: i64) -> u64 {
     value as u64 ^ SIGN
 }

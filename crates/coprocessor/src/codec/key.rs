@@ -9,7 +9,8 @@ const TABLE: u8 = b't';
 const RECORD: [u8; 2] = *b"_r";
 const INDEX: [u8; 2] = *b"_i";
 
-/// The length of `t`, the table id, the `_r` or `_i` separator, and the handle or index id.
+/// The combined length of `t`, the table ID, the `_r` or `_i` separator, and the handle or index
+/// ID.
 const PREFIX_LEN: usize = 1 + 8 + 2 + 8;
 
 /// Returns the record key of the row with the given handle.
@@ -17,8 +18,8 @@ pub fn record_key(table: i64, handle: i64) -> Vec<u8> {
     prefix(table, RECORD, handle).to_vec()
 }
 
-/// Returns the key of an index entry. Pass `handle` if the values alone may not be unique, that is,
-/// if the index is non-unique or a value is NULL.
+/// Returns the key of an index entry. Pass `handle` if the index is non-unique or a value is NULL,
+/// because the values alone then do not make the key unique.
 pub fn index_key(table: i64, index: i64, values: &[Datum<'_>], handle: Option<i64>) -> Vec<u8> {
     let mut key = prefix(table, INDEX, index).to_vec();
     for value in values {
@@ -49,15 +50,15 @@ pub fn index_values(table: i64, index: i64, key: &[u8]) -> Result<&[u8], DecodeE
         .ok_or(DecodeError::Invalid("index key for this index"))
 }
 
-/// Decodes the table id from a record key or its prefix, such as the start key of a range.
+/// Decodes the table ID from a record key or a record key prefix, such as the start key of a range.
 pub fn table_of(key: &[u8]) -> Result<i64, DecodeError> {
     let not_records = DecodeError::Invalid("record key prefix");
     let (start, _) = key.split_first_chunk().ok_or(not_records)?;
     split(start, RECORD).ok_or(not_records)
 }
 
-/// Decodes the table and index ids from an index key or its prefix, such as the start key of a
-/// range.
+/// Decodes the table and index IDs from an index key or an index key prefix, such as the start key
+/// of a range.
 pub fn index_of(key: &[u8]) -> Result<(i64, i64), DecodeError> {
     let not_entries = DecodeError::Invalid("index key prefix");
     let (start, rest) = key.split_first_chunk().ok_or(not_entries)?;
@@ -67,7 +68,7 @@ pub fn index_of(key: &[u8]) -> Result<(i64, i64), DecodeError> {
 }
 
 /// Decodes the handle from the value of a unique index entry. Returns `None` if the value holds no
-/// handle, as for entries that store it in the key.
+/// handle. In that case, the handle is stored in the key.
 #[inline]
 pub fn index_value_handle(value: &[u8]) -> Option<i64> {
     value.try_into().ok().map(i64::from_be_bytes)
@@ -87,8 +88,8 @@ fn prefix(table: i64, separator: [u8; 2], id: i64) -> [u8; PREFIX_LEN] {
     prefix
 }
 
-/// Returns the table id from a key prefix, or `None` if the prefix is malformed or has a different
-/// separator.
+/// Returns the table ID from a key prefix, or `None` if the prefix is malformed or does not end
+/// with `separator`.
 fn split(key: &[u8; PREFIX_LEN - 8], separator: [u8; 2]) -> Option<i64> {
     let (_, table) = key.split_first()?;
     let table = int_of_ordered(u64::from_be_bytes(*table.first_chunk()?));

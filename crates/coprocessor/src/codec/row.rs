@@ -2,17 +2,17 @@
 //! is stored in the key.
 //!
 //! ```text
-//! 128 | flags u8 | non-NULL count u16 | NULL count u16 | non-NULL ids, NULL ids | end offsets | values
+//! 128 | flags u8 | non-NULL count u16 | NULL count u16 | non-NULL IDs, NULL IDs | end offsets | values
 //! ```
 //!
-//! Integers are little-endian, and both id lists are sorted. Ids take 1 byte and end offsets 2
-//! bytes. If the large flag is set, both take 4 bytes.
+//! Integers are little-endian, and both lists of column IDs are sorted. An ID takes 1 byte and an
+//! end offset takes 2 bytes. If the large flag is set, IDs and end offsets take 4 bytes each.
 //!
 //! Values have no datum flag. Integers take 1, 2, 4 or 8 bytes, floats take 8 bytes as in a
 //! [`Datum`], and byte strings are stored verbatim. A column added after the row was written
-//! appears in neither id list.
+//! appears in neither ID list.
 //!
-//! Early TiDB versions wrote row format v1, a sequence of (column id, value) datum pairs. This
+//! Early TiDB versions wrote row format v1, a sequence of (column ID, value) datum pairs. This
 //! module reads v1 but does not write it.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use super::{
 
 /// The first byte of a v2 row. A v1 row starts with a datum flag instead.
 const VERSION: u8 = 128;
-/// The row flag that selects 4-byte ids and end offsets.
+/// The row flag that selects 4-byte IDs and end offsets.
 const LARGE: u8 = 1;
 
 /// The content of one column in a row.
@@ -71,13 +71,15 @@ impl<'a> Row<'a> {
         self.cell_with_hint(column_id, &mut 0)
     }
 
-    /// Like [`cell`](Row::cell), but first tries position `hint` and the position after it. Updates
-    /// `hint` to the position where the cell was found.
+    /// Like [`cell`](Row::cell), but first tries positions `hint` and `hint + 1`. Updates `hint` to
+    /// the position where the cell was found.
     ///
-    /// There are two ways to avoid the binary search. Keep one hint per row and request column ids
-    /// in ascending order, or keep one hint per column and reuse it across rows, which usually
-    /// share a layout.
-    // Inlining lets a caller that needs raw bytes skip constructing a `Cell`, which halves the time
+    /// There are two ways to use hints to avoid the binary search:
+    ///
+    /// - Keep one hint per row, and request column IDs in ascending order.
+    /// - Keep one hint per column, and reuse it across rows. This works because rows usually share
+    ///   a layout.
+    // Inlining lets a caller that needs raw bytes skip constructing a `Cell`. This halves the time
     // to read a nine-column row.
     #[inline(always)]
     pub fn cell_with_hint(
@@ -119,7 +121,7 @@ impl<'a> RowV2<'a> {
 
     #[inline(always)]
     fn cell(&self, column_id: i64, hint: &mut usize) -> Result<Cell<'a>, DecodeError> {
-        // Branch on the size flag once, rather than for every id and offset.
+        // Branch on the large flag once, rather than for every ID and offset.
         if self.is_large {
             self.cell_of::<true>(column_id, hint)
         } else {
@@ -161,7 +163,7 @@ impl<'a> RowV2<'a> {
             .or_else(|| self.find_between::<LARGE>(self.values, all, column_id))
     }
 
-    /// Binary-searches the sorted ids at positions `low..high`.
+    /// Binary-searches the sorted column IDs at positions `low..high`.
     fn find_between<const LARGE: bool>(
         &self,
         mut low: usize,

@@ -20,7 +20,8 @@ use crate::rows::Schema;
 pub(crate) struct Aggregation<'p> {
     calls: Vec<Call<'p>>,
     group_by: Vec<Program<'p>>,
-    /// Whether the input is sorted by group, so that a group is complete when the next one starts.
+    /// Whether the input is sorted by group. If so, a group is complete as soon as the next group
+    /// starts.
     is_streamed: bool,
     schema: Rc<Schema>,
     groups: Groups,
@@ -47,7 +48,7 @@ impl<'p> Aggregation<'p> {
         Aggregation { calls, group_by, is_streamed, schema, groups: Groups::default(), next: 0 }
     }
 
-    /// Returns the group id of each selected row.
+    /// Returns the group ID of each selected row.
     fn group(&mut self, batch: &Batch, cx: &mut Context<'_>) -> Result<Vec<u32>, RowError> {
         let columns = run_all(&self.group_by, batch, cx)?;
         let (mut group_ids, mut key) = (Vec::with_capacity(batch.len()), Vec::new());

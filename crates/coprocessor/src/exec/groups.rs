@@ -1,4 +1,4 @@
-//! Assigns sequential ids to groups in order of first appearance.
+//! Assigns sequential IDs to groups in order of first appearance.
 
 use std::hash::Hasher;
 
@@ -6,16 +6,16 @@ use rustc_hash::FxHasher;
 
 use crate::column::Blobs;
 
-/// An open-addressing hash table from encoded group keys to group ids.
+/// An open-addressing hash table from encoded group keys to group IDs.
 ///
-/// Keys are stored contiguously and each slot takes 4 bytes, which keeps the per-group overhead
-/// small.
+/// To keep the per-group overhead small, keys are stored contiguously and each slot takes only 4
+/// bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
     keys: Blobs,
     hashes: Vec<u64>,
-    /// Each slot holds a group id or [`FREE`]. The length is a power of two, and the load factor is
-    /// at most 50%.
+    /// Each slot holds a group ID or [`FREE`]. The number of slots is a power of two, and the load
+    /// factor is at most 50%.
     slots: Vec<u32>,
 }
 
@@ -27,7 +27,7 @@ impl Groups {
         self.hashes.len()
     }
 
-    /// Returns the id of the group with this key, assigning the next id if the key is new.
+    /// Returns the ID of the group with this key, assigning the next ID if the key is new.
     #[inline]
     pub(crate) fn get_or_insert(&mut self, key: &[u8]) -> u32 {
         if self.slots.len() <= 2 * self.len() {

@@ -25,12 +25,12 @@ pub(crate) use top_n::{Order, TopN};
 
 /// An executor downstream of the scan.
 pub(crate) trait Executor {
-    /// Processes the selected rows of a non-empty batch. The rows that are selected on return go to
-    /// the next executor.
+    /// Processes the selected rows of a non-empty batch. The rows that remain selected afterwards
+    /// are passed to the next executor.
     ///
     /// # Errors
-    /// Returns the position of the failing row. If the position is non-zero, the executor's state
-    /// is unchanged, and the caller may retry with the rows before it.
+    /// Returns the error with the position of the failing row. If the position is non-zero, the
+    /// executor's state is unchanged, and the caller may retry with only the preceding rows.
     fn push(&mut self, batch: &mut Batch, cx: &mut Context<'_>) -> Result<(), RowError>;
 
     /// Returns whether the executor needs no more input.
@@ -38,8 +38,8 @@ pub(crate) trait Executor {
         false
     }
 
-    /// Fills the batch with buffered output rows, or leaves it empty if none remain. Called
-    /// repeatedly after the input ends.
+    /// Fills the batch with buffered output rows, or leaves the batch empty if no rows remain.
+    /// Called repeatedly after the input ends.
     fn drain(&mut self, batch: &mut Batch, _cx: &mut Context<'_>) -> Result<()> {
         batch.truncate(0);
         Ok(())
@@ -55,7 +55,8 @@ pub(crate) trait Executor {
 pub(crate) struct Chain<'p> {
     pub(crate) executors: Vec<Box<dyn Executor + 'p>>,
     pub(crate) response: ResponseBuilder,
-    /// The number of leading stages whose output is no longer needed. The scan is the first stage.
+    /// The number of stages at the start of the plan that have finished, because a later executor
+    /// needs no more input. The scan counts as the first stage.
     done: usize,
 }
 
@@ -93,8 +94,9 @@ impl<'p> Chain<'p> {
 
     /// Pushes a batch through the executors, starting at index `first`.
     ///
-    /// An evaluation error fails the request only if the rows before the failing one do not satisfy
-    /// the plan. For example, `LIMIT 1` must not fail on the second row.
+    /// If a row fails to evaluate, the preceding rows are still processed. The error is discarded
+    /// if those rows are enough to complete the plan. For example, `LIMIT 1` must not fail because
+    /// of the second row.
     fn push_batch(&mut self, batch: &mut Batch, first: usize, cx: &mut Context<'_>) -> Result<()> {
         let mut failure: Option<Error> = None;
         let mut next = first;
@@ -121,8 +123,8 @@ impl<'p> Chain<'p> {
             return Err(failure);
         }
         self.response.add(batch, cx)?;
-        // Exclude the consumed batch from the total. Its memory is counted again when it is
-        // refilled.
+        // The batch has been consumed, so leave it out of the total. Its memory is counted again
+        // when the batch is refilled.
         let kept: usize = self.executors.iter().map(|executor| executor.memory()).sum();
         cx.report_memory(kept + self.response.memory())
     }

@@ -12,7 +12,7 @@ use crate::expr::{Program, RowError, Vector};
 use crate::rows::Schema;
 use crate::value::Type;
 
-/// Keeps the rows for which all conditions are true.
+/// The selection executor (`WHERE`), which keeps the rows for which all conditions are true.
 #[derive(Debug)]
 pub(crate) struct Selection<'p> {
     /// The filter conditions. Each evaluates to an integer.
@@ -42,10 +42,10 @@ impl Executor for Selection<'_> {
     }
 }
 
-/// Passes on a limited number of rows.
+/// The `LIMIT n` executor, which outputs only the first `n` rows of its input.
 #[derive(Debug)]
 pub(crate) struct Limit {
-    /// The number of rows that may still pass.
+    /// The number of rows that can still be output before the limit is reached.
     pub(crate) left: u64,
 }
 
@@ -62,7 +62,8 @@ impl Executor for Limit {
     }
 }
 
-/// Replaces each row with a computed row that has one column per expression.
+/// The projection executor, which replaces each row with a computed row that has one column per
+/// expression.
 #[derive(Debug)]
 pub(crate) struct Projection<'p> {
     pub(crate) expressions: Vec<Program<'p>>,

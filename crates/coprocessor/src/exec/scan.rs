@@ -14,7 +14,8 @@ use crate::context::Context;
 use crate::rows::{RowSource, Schema};
 use crate::{Direction, Error, Result, Source};
 
-/// The size of the first batch, kept small for point queries. Later batches double in size.
+/// The number of rows in the first batch, kept small for point queries. Each later batch doubles in
+/// size, up to [`ROWS_MAX`].
 const FIRST_BATCH: usize = 32;
 
 /// Describes which parts of the scanned rows the plan needs.
@@ -79,8 +80,8 @@ impl<'r> Scan<'r> {
         batch.reset(&self.schema);
         batch.decode_eagerly(&self.needs.eager_columns, self.batch_rows.min(limit))?;
 
-        // Count each range as a step too, so that a long run of empty ranges still triggers budget
-        // checks.
+        // Each range counts as one step, like each row. This ensures that the budget is still
+        // checked during a long run of empty ranges.
         let mut steps = 0;
         while steps < self.batch_rows && batch.len() < limit && !batch.is_full() {
             steps += 1;
@@ -117,8 +118,9 @@ impl<'r> Scan<'r> {
         Some(range)
     }
 
-    /// Returns whether the scan needs values. A record stores its handle in the key, while a unique
-    /// index entry stores it in the value.
+    /// Returns whether the scan must read values as well as keys. A table scan needs values for all
+    /// columns except the handle. An index scan needs values only for the handle, which a unique
+    /// index entry stores in its value.
     fn reads_values(&self) -> bool {
         match self.schema.source {
             RowSource::Record { .. } => self.needs.cells,
@@ -165,8 +167,8 @@ fn push_pair(
     }
 }
 
-/// Returns the handle stored in the value of an index entry, or `None` if the key already contains
-/// it.
+/// Returns the handle stored in the value of an index entry, or `None` if the handle is stored in
+/// the key.
 fn handle_of_value(
     schema: &Schema,
     mut values: &[u8],
@@ -184,8 +186,8 @@ fn handle_of_value(
 
 /// Returns whether `range` is a point range that can match at most one row.
 ///
-/// For a unique index, the key must contain all indexed values and none may be NULL, because
-/// uniqueness does not apply to NULLs.
+/// For a unique index, the start key must contain a non-NULL value for every indexed column,
+/// because uniqueness does not apply to NULLs.
 fn is_point_range(schema: &Schema, range: &KeyRange) -> bool {
     if !is_next(&range.start, &range.end) {
         return false;

@@ -23,8 +23,8 @@ enum Function {
 
 /// An aggregate function with its per-group state.
 ///
-/// Results are partial aggregates, which the SQL layer merges across regions. AVG therefore returns
-/// a count and a sum.
+/// Results are partial aggregates, which the SQL layer merges across regions. Averages cannot be
+/// merged, so AVG returns a count and a sum instead.
 #[derive(Debug)]
 pub(crate) struct Aggregate {
     function: Function,
@@ -47,7 +47,7 @@ enum Values {
 pub(crate) enum RowGroups<'a> {
     /// All rows belong to group 0.
     One,
-    /// The group id of each row.
+    /// The group ID of each row.
     Each(&'a [u32]),
 }
 
@@ -288,8 +288,8 @@ fn keep_best(
     }
 }
 
-/// Initialises each new group with the value of its first row. Relies on group ids being assigned
-/// in order of first appearance.
+/// Implements FIRST by initialising each new group with the value of its first row. Relies on group
+/// IDs being assigned in order of first appearance.
 fn first<T: Clone, U>(
     values: &mut Vec<Option<U>>,
     items: &Items<'_, T>,

@@ -42,7 +42,8 @@ struct Entry {
     row: Vec<u8>,
 }
 
-/// A bounded max-heap. Its top is the retained row that sorts last.
+/// A bounded max-heap of rows. The top of the heap is the row that sorts last, which is the next
+/// row to be evicted.
 #[derive(Debug)]
 struct BoundedHeap {
     limit: usize,
@@ -69,8 +70,8 @@ impl<'p> TopN<'p> {
 }
 
 impl BoundedHeap {
-    /// Inserts a row if it is among the first `limit` rows so far. May swap `key` with the buffer
-    /// of an evicted row.
+    /// Inserts a row if it sorts among the first `limit` rows seen so far. To avoid an allocation,
+    /// this may swap `key` with the key buffer of the evicted row.
     #[inline]
     fn offer(&mut self, key: &mut Vec<u8>, row: &[u8]) {
         self.count += 1;

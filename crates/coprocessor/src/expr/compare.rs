@@ -86,8 +86,9 @@ pub(super) fn or<'a>(a: &Items<'a, i64>, b: &Items<'a, i64>) -> Items<'a, i64> {
     decide(a, b, 1)
 }
 
-/// Implements `AND` and `OR`. Returns `decisive` if either operand has that truth value. Otherwise
-/// returns NULL if either operand is NULL, and the opposite of `decisive` if neither is.
+/// Implements `AND` and `OR`. `decisive` is the truth value that determines the result by itself: 0
+/// for `AND` and 1 for `OR`. If neither operand is decisive, the result is NULL if an operand is
+/// NULL, and `1 - decisive` if not.
 fn decide<'a>(a: &Items<'a, i64>, b: &Items<'a, i64>, decisive: i64) -> Items<'a, i64> {
     let is_decisive = |value: i64| i64::from(value != 0) == decisive;
     if a.nulls.is_empty() && b.nulls.is_empty() {

@@ -23,7 +23,7 @@ use crate::{Error, Result};
 /// A compiled subexpression whose steps have been emitted.
 struct Operand {
     ty: Type,
-    /// Whether evaluating it can raise an error or a warning.
+    /// Whether evaluating the operand can raise an error or a warning.
     can_fail: bool,
 }
 
@@ -43,7 +43,7 @@ struct Call<'p> {
     /// The index of the [`Step::Narrow`] that guards the current operand, if any.
     narrow_step: Option<usize>,
     /// For `IN (...)`, the index of the step reserved for the lookup, and the constants collected
-    /// for it.
+    /// for that lookup.
     list: Option<(usize, List<'p>)>,
 }
 
@@ -160,8 +160,9 @@ impl<'p> Call<'p> {
             }
             if self.list.is_some() {
                 steps.push(Step::Match([self.types[0], ty]));
-                // Start a new list, so that a match on a later constant cannot suppress this
-                // operand's error.
+                // Put later constants in a new list, which is searched after this operand is
+                // evaluated. If they were searched first, a match would skip this operand and hide
+                // its error.
                 if can_fail {
                     self.end_list(steps);
                     self.begin_list(steps);
@@ -175,7 +176,8 @@ impl<'p> Call<'p> {
         self.can_fail |= can_fail;
     }
 
-    /// Reserves a step for looking up the following constants of `IN (...)`.
+    /// Starts a new list for the next constants of `IN (...)`, and reserves a step for the lookup
+    /// in that list.
     fn begin_list(&mut self, steps: &mut Vec<Step<'p>>) {
         self.list = Some((steps.len(), List::new(self.types[0])));
         steps.push(Step::Noop);
@@ -214,8 +216,9 @@ fn convert_last(steps: &mut Vec<Step<'_>>, from: Type, to: Kind) -> bool {
     if from.kind() == to {
         return false;
     }
-    // If the last step is a constant, the whole operand is constant and can be folded. A conversion
-    // that would warn is left to run time, so that it warns per row.
+    // If the last step is a constant, the whole operand is constant and can be converted now. A
+    // conversion that would raise a warning is deferred to run time, so that the warning is raised
+    // for each row.
     if let Some(Step::Constant(constant)) = steps.last_mut()
         && let Some(converted) = convert_exactly(constant, from, to)
     {

@@ -130,8 +130,8 @@ fn int_of_text(text: &[u8]) -> (i64, bool) {
     }
 }
 
-/// Returns the numeric prefix of `text`, and whether it spans the whole string apart from
-/// surrounding whitespace. An empty string is a valid zero.
+/// Returns the numeric prefix of `text`, and whether the prefix is the entire string, ignoring
+/// surrounding whitespace. An empty string is treated as a valid zero.
 fn leading_number(text: &[u8]) -> (&str, bool) {
     let text = text.trim_ascii();
     let digits = |from: usize| text[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();

@@ -35,7 +35,8 @@ pub(crate) enum Comparison {
     Ne,
 }
 
-/// The condition that an earlier operand must meet in a row for the next operand to be evaluated.
+/// A short-circuit condition. The next operand is evaluated only in rows where an earlier operand
+/// meets this condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum When {
     True,
@@ -142,9 +143,9 @@ impl Function {
         matches!(self, Plus | Minus | Multiply | Divide | Negate)
     }
 
-    /// Returns the short-circuit guard of the `nth` operand: the stack depth of an earlier result,
-    /// and the condition that it must meet. In rows that do not meet the condition, the operand
-    /// must not raise errors or warnings.
+    /// Returns the short-circuit guard of the `nth` operand, as the stack depth of an earlier
+    /// result and a condition on that result. In rows where the condition does not hold, the
+    /// operand must not raise errors or warnings.
     pub(crate) fn guard(self, nth: usize) -> Option<(usize, When)> {
         match (self, nth) {
             (Function::And, 1) => Some((0, When::NotFalse)),

@@ -1,4 +1,5 @@
-//! A hash set for the constants of `IN (...)`, since a list can have 100,000 of them.
+//! The constants of `IN (...)`. They are stored in a hash set, because a list can have 100,000
+//! constants.
 
 use std::borrow::Cow;
 
@@ -11,11 +12,12 @@ use crate::value::{Kind, Type};
 /// The constant members of an `IN` list.
 #[derive(Debug)]
 pub(super) struct List<'p> {
-    /// The type of the value being looked up.
+    /// The type of the probe, i.e. the value being looked up.
     probe: Type,
     values: Values<'p>,
     has_null: bool,
-    /// Whether any constant was added, including one that is out of range for the probe type.
+    /// Whether any constant was added. This includes constants that were skipped because they are
+    /// out of range for the probe type.
     has_any: bool,
 }
 
@@ -96,7 +98,7 @@ impl<'p> List<'p> {
     }
 }
 
-/// Converts an integer to type `probe`. Returns `None` if it is out of range.
+/// Converts an integer of type `ty` to type `probe`. Returns `None` if the integer is out of range.
 fn as_probe(item: i64, ty: Type, probe: Type) -> Option<i64> {
     let item = widen(item, ty);
     if probe == Type::Uint {

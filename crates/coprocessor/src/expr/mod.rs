@@ -50,23 +50,23 @@ enum Step<'p> {
     Constant(Vector<'p>),
     /// Converts the top of the stack from the given type to the given kind.
     Convert(Type, Kind),
-    /// Pops the function's operands and pushes its result. Carries the types of the first two
-    /// operands.
+    /// Pops the function's operands and pushes its result. The array holds the types of the first
+    /// two operands.
     Call(Function, [Type; 2]),
-    /// Probes the constants of an `IN` list. The top of the stack holds the match result so far,
-    /// and the value to look up is below it.
+    /// Looks up a value in the constants of an `IN` list. The top of the stack holds the match
+    /// result so far, and the value to look up is directly below the top.
     Find(List<'p>),
-    /// Like `Find`, but compares with a single computed list member, which is on top of those two
-    /// vectors.
+    /// Like `Find`, but compares the value with one computed list member. From the top, the stack
+    /// holds the member, the match result so far, and the value to look up.
     Match([Type; 2]),
     /// Removes the vector just below the top of the stack.
     Nip,
-    /// Narrows the active rows to those for which the vector at the given stack depth meets the
+    /// Deactivates the rows in which the vector at the given stack depth does not meet the
     /// condition.
     Narrow(usize, When),
     /// Restores the rows that were active before the matching [`Step::Narrow`].
     Restore,
-    /// Does nothing. Fills the slot of a `Narrow` or `Find` step that turned out to be unnecessary.
+    /// Does nothing. Replaces a `Narrow` or `Find` step that the compiler found to be unnecessary.
     Noop,
 }
 
@@ -110,8 +110,8 @@ impl<'p> Program<'p> {
     /// Evaluates the expression over the selected rows of a batch.
     ///
     /// # Errors
-    /// Returns the first failing row of the first failing step. Earlier rows may still fail in a
-    /// later step when they are retried.
+    /// Returns the error of the first row that fails in the first failing step. Later steps have
+    /// not run at that point, so the preceding rows may also fail when they are retried.
     pub(crate) fn run<'a>(
         &'a self,
         batch: &'a Batch,
@@ -175,8 +175,8 @@ impl<'p> Program<'p> {
     }
 }
 
-/// The evaluation stack. All vectors have one value per active row, except those pushed before a
-/// [`Step::Narrow`] that is still in effect.
+/// The evaluation stack. Each vector has one value per row that was active when the vector was
+/// pushed. Vectors pushed before the current [`Step::Narrow`] can therefore be longer.
 struct Stack<'a>(Vec<Vector<'a>>);
 
 impl<'a> Stack<'a> {
@@ -240,8 +240,8 @@ fn equal<'a>(a: &Vector<'a>, b: &Vector<'a>, types: [Type; 2]) -> Items<'a, i64>
     }
 }
 
-/// Pops the operands of `function` and evaluates it. The position in a returned error is an index
-/// into the active rows, not the batch.
+/// Pops the operands of `function` and evaluates the function. The position in a returned error is
+/// an index into the active rows, not into the batch.
 fn call<'a>(
     function: Function,
     types: [Type; 2],
@@ -312,8 +312,8 @@ fn call<'a>(
     })
 }
 
-/// Panics on an operand of the wrong kind. This is unreachable, because the compiler converts
-/// operands to match the signature.
+/// Panics because `function` received an operand of the wrong kind. That would be a bug in
+/// [`Program::compile`], which converts every operand to the kind that the signature requires.
 fn mismatch(function: Function) -> ! {
     unreachable!("operand kind does not match the compiled signature of {function:?}")
 }

@@ -242,7 +242,8 @@ fn in_list_supports_null_and_computed_members() {
         (call(Sig::InInt, [int(2), int(1), null(), int(2)]), truth(true)),
         (call(Sig::InInt, [int(3), int(1), null()]), Ok(Null)),
         (call(Sig::InInt, [null(), int(1)]), Ok(Null)),
-        // The constant is out of range for a signed probe, but a NULL probe must still yield NULL.
+        // The only constant is skipped because it is out of range for a signed probe. A NULL probe
+        // must still yield NULL.
         (call(Sig::InInt, [null(), uint(u64::MAX)]), Ok(Null)),
         (call(Sig::InInt, [int(2), two(), int(9)]), truth(true)),
         (call(Sig::InInt, [int(9), two(), int(9)]), truth(true)),
@@ -273,7 +274,9 @@ fn operands_are_converted_implicitly() {
 
 #[test]
 fn declared_result_type_determines_signedness() {
-    // TinySQL declares IF(1, 1, 18446744073709551615) as signed.
+    // `IF(0, 1, u64::MAX)` returns its unsigned branch. If the plan declares the result as signed
+    // (flag 128), as TinySQL does, the value is read as -1. If the plan declares it as unsigned
+    // (flag 32), the value stays positive.
     let mut choice = call(Sig::IfInt, [int(0), int(1), uint(u64::MAX)]);
     choice.field_type = Some(FieldType { tp: Some(8), flag: Some(128), ..FieldType::default() });
     assert_eq!(value(call(Sig::GtInt, [choice.clone(), int(0)])), truth(false));
@@ -284,7 +287,8 @@ fn declared_result_type_determines_signedness() {
 #[test]
 fn expression_depth_is_limited() {
     let encode = |depth: usize| {
-        // Encode from the inside out, because the generated types cannot handle this much nesting.
+        // Encode from the inside out, because the generated protobuf types cannot handle this much
+        // nesting.
         let mut encoded = int(1).encode_to_vec();
         for _ in 0..depth {
             let not = call(Sig::UnaryNotInt, []);

@@ -18,7 +18,8 @@ pub(crate) enum Vector<'a> {
 pub(crate) struct Items<'a, T: Clone> {
     /// The values. NULL rows hold a placeholder.
     pub(crate) values: Cow<'a, [T]>,
-    /// The NULL flag of each row. Rows past the end are not NULL, so this is usually empty.
+    /// The NULL flag of each row. Rows past the end of the slice are not NULL, so the slice is
+    /// usually empty.
     pub(crate) nulls: Cow<'a, [bool]>,
 }
 

@@ -114,8 +114,8 @@ impl ScanSpec {
             }
         }
         let source = if is_index {
-            // Only the last column can be the handle. The others are read from the indexed values,
-            // even if one of them is the primary key.
+            // Only the last column can be the handle. All other columns are read from the indexed
+            // values, even if one of them is the primary key.
             let values = columns.len().saturating_sub(1);
             columns[..values].iter_mut().for_each(|column| column.is_handle = false);
             RowSource::Entry { table, index }
@@ -133,7 +133,7 @@ impl ScanSpec {
 
 /// Parses a `tipb::ColumnInfo`.
 pub(crate) fn column(message: &[u8]) -> Result<ColumnInfo> {
-    /// The id of the hidden handle column (`_tidb_rowid`), used by tables whose primary key is not
+    /// The ID of the hidden handle column (`_tidb_rowid`), used by tables whose primary key is not
     /// the handle.
     const HANDLE: i64 = -1;
 
@@ -159,8 +159,8 @@ pub(crate) fn column(message: &[u8]) -> Result<ColumnInfo> {
     Ok(ColumnInfo { ty, id, is_handle, default: default.map(Box::from) })
 }
 
-/// Rejects a table scan with duplicate column ids, since its output rows would not be bounded by
-/// the stored row size.
+/// Rejects a table scan with duplicate column IDs. Duplicates would allow an output row to be
+/// arbitrarily larger than the stored row.
 fn check_ids(columns: &[ColumnInfo]) -> Result<()> {
     let ids = || columns.iter().filter(|column| !column.is_handle).map(|column| column.id);
     if ids().is_sorted_by(|a, b| a < b) {
@@ -198,9 +198,10 @@ impl ColumnUsage {
         };
         let (cells, handle) = (reads(false), reads(true));
 
-        // If the rows are needed downstream, retain them and eagerly decode only the first
-        // executor's columns. The other columns are decoded later, for the surviving rows.
-        // Otherwise, eagerly decode every column that is read and discard the encoded record.
+        // If the encoded rows are needed downstream, retain them and eagerly decode only the first
+        // executor's columns. The other columns are decoded later, and only for rows that pass the
+        // filters. If the encoded rows are not needed, eagerly decode every column that the plan
+        // reads and discard the rows.
         let keeps_rows = self.rows || !output.is_empty();
         let (mut eager_columns, rows) = match schema.source {
             RowSource::Record { .. } if keeps_rows => (self.first, true),
@@ -355,7 +356,8 @@ impl<'p> Builder<'p> {
         if node.is_distinct {
             return Err(Error::Unsupported(format!("aggregate function {name} with DISTINCT")));
         }
-        // Honour the declared result type. For example, the SUM of a YEAR column is a float.
+        // Honour the result type that the plan declares. For example, TinySQL declares the SUM of a
+        // YEAR column as a float.
         let (declared, flag) = node.field_type;
         let declared = declared.and_then(|tp| Type::of_column(tp, flag.unwrap_or(0)));
         let is_declared_real = declared == Some(Type::Real);

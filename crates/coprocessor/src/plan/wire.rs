@@ -1,8 +1,9 @@
 //! A zero-copy protobuf reader for plans.
 //!
-//! The generated types are unsuitable for two reasons. They limit nesting to 100 messages, while
-//! `a = 1 OR a = 2 OR ...` nests one level deeper per condition. They also decode into a tree many
-//! times larger than the wire form, before its memory can be charged to the request's budget.
+//! The generated protobuf types are unsuitable for two reasons. They limit nesting to 100 messages,
+//! while `a = 1 OR a = 2 OR ...` nests one level deeper per condition. They also decode into a tree
+//! that is many times larger than the encoded plan, and allocate that tree before the request's
+//! memory budget can be checked.
 
 use prost::encoding::{WireType, decode_key, decode_varint};
 

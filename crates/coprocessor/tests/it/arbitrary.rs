@@ -1,9 +1,9 @@
-//! Fuzzes the decoders. Any input must yield a value or an error, and different ways of decoding it
-//! must agree.
+//! Fuzzes the decoders. Any input must yield a value or an error. Where there are several ways to
+//! decode an input, the results must agree.
 //!
-//! Inputs are lightly mutated valid encodings, so that decoding gets deep into the input before it
-//! hits the corruption. `COPROCESSOR_ARBITRARY_INPUTS` sets the total number of inputs. The default
-//! runs in seconds.
+//! Inputs are lightly mutated valid encodings, so that a decoder gets deep into the input before it
+//! hits the corruption. `COPROCESSOR_ARBITRARY_INPUTS` sets the total number of inputs. With the
+//! default, the test takes a few seconds.
 
 use coprocessor::codec::{
     datum::{self, Datum},
@@ -92,7 +92,7 @@ fn read_row(value: &[u8]) {
     let mut hint = 0;
     for id in [0, 1, 2, 3, 6, 256, 300, 301] {
         let cell = row.cell(id);
-        // If the column ids are unsorted or duplicated, the result can depend on the hint.
+        // If the column IDs are unsorted or duplicated, the result can depend on the hint.
         let hinted = row.cell_with_hint(id, &mut hint);
         if let Ok(Cell::Raw(raw)) = hinted {
             let _ = (row::int(raw), row::uint(raw), row::real(raw));

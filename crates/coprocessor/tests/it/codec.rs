@@ -75,7 +75,7 @@ fn corrupt_datums_are_rejected_without_consuming_input() {
         ("08", DecodeError::Truncated),
         ("09ff", DecodeError::Truncated),
         ("03000000", DecodeError::Truncated),
-        // A truncated byte string, and one whose declared length exceeds the address space.
+        // Two byte strings that are shorter than their declared lengths of 3 and `i64::MAX`.
         ("020661", DecodeError::Truncated),
         ("02feffffffffffffffff01", DecodeError::Truncated),
     ];
@@ -228,7 +228,7 @@ fn row_encoding_matches_tinysql() {
     ] {
         assert_eq!(writer.finish(), hex(expected));
     }
-    // An end offset above 65,535 forces the large format, even though the ids are small.
+    // An end offset above 65,535 forces the large format, even though the column IDs are small.
     let mut long = RowWriter::new();
     long.bytes(1, &[0; 65_536]).int(2, 1);
     let long = long.finish();
@@ -282,7 +282,7 @@ fn corrupt_rows_are_rejected() {
     assert!(
         row::int(&[1, 2, 3]).is_err() && row::uint(&[]).is_err() && row::real(&[0; 4]).is_err()
     );
-    // A v1 row whose column ids are strings.
+    // A v1 row whose column IDs are strings.
     assert!(Row::parse(&hex("02026102026100")).unwrap().cell(1).is_err());
 }
 

@@ -1,6 +1,6 @@
-//! Tests oversized and malformed requests. A request over its budget must fail before it has used
-//! much more than the budget. Usage is measured by the memory that the request reports and by how
-//! often it checks the budget.
+//! Tests oversized and malformed requests. A request that exceeds its budget must fail before it
+//! uses much more than the budget. The tests check the memory usage that the request reports, and
+//! how often the request checks the budget.
 
 use coprocessor::Error;
 use prost::{Message, encoding::encode_varint};
@@ -73,7 +73,7 @@ fn plans_over_memory_budget_abort_early() {
             ),
         }
         let held = meter.held.get();
-        assert!(held < 16 * MIB, "{name}: held {held} bytes before checking the budget");
+        assert!(held < 16 * MIB, "{name}: used {held} bytes before checking the budget");
     }
 }
 
@@ -100,7 +100,7 @@ fn large_valid_plans_succeed() {
     assert_eq!(rows_of(found).len(), 5);
     let last = run(vec![top_n(vec![(column_ref(&table, 0), true)], u64::MAX), limit(1)], vec![0]);
     assert_eq!(rows_of(last), [[Value::Int(2_999)]]);
-    // Use the maximum number of ranges per request.
+    // Send 25,000 point ranges, the most that a client puts in one request.
     let plan = plan(vec![scan(&table)], [0]);
     let ranges: Vec<_> = (0..25_000)
         .map(|handle| crate::oracle::table::point(crate::oracle::table::record_key(1, handle * 2)))
@@ -117,8 +117,8 @@ fn field(tag: u64, message: &[u8], out: &mut Vec<u8>) {
     out.extend(message);
 }
 
-/// Encodes a plan with the condition `NOT NOT ... 1`. It is built from the inside out, because
-/// recursive encoding would overflow the stack.
+/// Encodes a plan with the condition `NOT NOT ... 1`. The condition is built from the inside out,
+/// because recursive encoding would overflow the stack.
 fn deep(depth: usize, table: &Table) -> Vec<u8> {
     let mut expr = int(1).encode_to_vec();
     let not = Expr { children: Vec::new(), ..call(Sig::UnaryNotInt, Kind::Int, Vec::new()) };

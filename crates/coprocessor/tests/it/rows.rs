@@ -1,4 +1,5 @@
-//! An in-memory source and budget that check how a request accesses them.
+//! An in-memory source and budget that assert that a request stays within its ranges and checks its
+//! budget regularly.
 
 use std::{
     cell::Cell,
@@ -23,15 +24,16 @@ pub(crate) fn pairs(entries: &[Entry], locked: &[Vec<u8>]) -> Pairs {
     entries.chain(locked.iter().map(|key| (key.clone(), None))).collect()
 }
 
-/// A budget that records a request's usage, and aborts it above `bytes_max`.
+/// A budget that records a request's usage, and aborts the request if it uses more than
+/// `bytes_max`.
 #[derive(Debug)]
 pub(crate) struct Meter {
     pub(crate) bytes_max: usize,
     /// The peak reported memory usage in bytes.
     pub(crate) held: Cell<usize>,
     pub(crate) checks: Cell<usize>,
-    /// The number of scanned pairs and point gets, in total and (`since_check`) since the last
-    /// budget check.
+    /// The total number of scanned pairs and point gets. `since_check` counts only those since the
+    /// last budget check.
     pub(crate) read: Cell<usize>,
     since_check: Cell<usize>,
     is_aborted: Cell<bool>,

@@ -35,7 +35,7 @@ impl Source for Pairs {
     }
 }
 
-/// A budget that aborts the request above the given number of bytes.
+/// A budget that aborts a request if it uses more than the given number of bytes.
 pub(crate) struct Quota(pub(crate) usize);
 
 impl Budget for Quota {

@@ -39,7 +39,8 @@ fn column_ref(at: usize) -> Expr {
     column(at, one_row().0.columns[at].field_type())
 }
 
-/// Evaluates an expression over that row, and asserts that the coprocessor and the oracle agree.
+/// Evaluates an expression over the row from `one_row`, and asserts that the coprocessor and the
+/// oracle agree.
 fn evaluate(expr: Expr) -> Outcome {
     let (table, row) = one_row();
     let scan = table_scan(table.id, infos(&table), false);
@@ -137,7 +138,7 @@ fn expression_results_match_mysql() {
 }
 
 /// Returns the oracle's expectation and a correct result for a TopN over three rows. Two rows tie
-/// on the sort key, and the third is NULL.
+/// on the sort key, and the third row's sort key is NULL.
 fn top_n_fixture() -> (Expected, ResultSet) {
     let table =
         Table { id: 1, columns: vec![Column::new(1, 8, 0)], handle: None, indexes: Vec::new() };

@@ -17,7 +17,7 @@ use crate::{
     stored::{Pairs, Quota},
 };
 
-/// The id of the table that most captured plans scan.
+/// The ID of the table that most captured plans scan.
 const TABLE: i64 = 24;
 const PLANS: &str = include_str!("../captured/tinysql.txt");
 

@@ -52,7 +52,7 @@ pub(crate) enum Failure {
     Unspecified(&'static str),
 }
 
-/// The side effects of evaluation.
+/// The warnings and function coverage recorded during evaluation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Notes {
     /// The number of required warnings per error code.
@@ -110,7 +110,8 @@ pub(crate) fn check(expr: &Expr, kinds: &[Kind]) -> Result<()> {
     expr.children.iter().try_for_each(|child| check(child, kinds))
 }
 
-/// Returns the offset of a column reference. Fails if it is out of range or has the wrong type.
+/// Returns the offset of a column reference. Fails if the offset is out of range or the column has
+/// the wrong type.
 fn column(expr: &Expr, kinds: &[Kind]) -> Result<usize> {
     let at = <[u8; 8]>::try_from(expr.val()).map(|val| i64::from_be_bytes(val) ^ i64::MIN);
     let at = at.ok().and_then(|at| usize::try_from(at).ok());
@@ -241,7 +242,7 @@ impl Eval<'_> {
     }
 
     /// Evaluates two arguments, returning `None` if either is NULL. An implementation may skip the
-    /// second if the first is NULL.
+    /// second argument if the first is NULL.
     fn both(
         &mut self,
         arg_type: ArgType,
@@ -257,7 +258,8 @@ impl Eval<'_> {
         Ok((second != Value::Null).then_some((first, second)))
     }
 
-    /// Evaluates AND or OR. If the first argument equals `decides`, the second is not evaluated.
+    /// Evaluates AND (`decisive` is false) or OR (`decisive` is true). If the first argument equals
+    /// `decisive`, the second argument is not evaluated.
     fn logical(&mut self, args: &[Expr], row: &[Value], decides: bool) -> Result<Value> {
         let first = self.truth(&args[0], row)?;
         if first == Some(decides) {
@@ -378,7 +380,8 @@ impl Eval<'_> {
                 self.number(expr, &text)?.parse().expect("numeric prefix must parse")
             }
         };
-        // Between 0 and 1, the truth value depends on whether the implementation rounds first.
+        // For a magnitude between 0 and 1, the truth value depends on whether the implementation
+        // rounds to an integer first.
         match real.abs() {
             0.0 => Ok(Some(false)),
             1.0..1e18 => Ok(Some(true)),
@@ -448,8 +451,8 @@ fn finite(real: f64) -> Result<Value> {
     if real.is_finite() { Ok(Value::Real(real)) } else { Err(Failure::Value(OUT_OF_RANGE)) }
 }
 
-/// Checks that the result of IF or IFNULL fits its declared type. It may not if the branches differ
-/// in signedness.
+/// Checks that the result of IF or IFNULL fits the declared result type. The result can be out of
+/// range if one branch is signed and the other is unsigned.
 fn declared(expr: &Expr, value: Value) -> Result<Value> {
     match (&value, kind_of(expr)) {
         (Value::Int(int), Some(kind)) if !kind.can_hold(*int) => {

@@ -91,7 +91,8 @@ fn sum(values: &[&Value], ordered: bool) -> Result<Value, Failure> {
         Value::Int(sum) if !Kind::Int.can_hold(sum) => Err(Failure::Value(OUT_OF_RANGE)),
         Value::Int(_) if was_too_large => Err(Failure::Unspecified("intermediate sum overflows")),
         Value::Real(sum) if !sum.is_finite() => Err(Failure::Unspecified("float sum is infinite")),
-        // For unordered rows, the sum is deterministic only if no addition rounds.
+        // If the row order is unspecified, a float sum is deterministic only if every addition is
+        // exact.
         Value::Real(_) if !ordered && !values.iter().all(|value| sums_exactly(value)) => {
             Err(Failure::Unspecified("float sum over unordered rows"))
         }
@@ -99,8 +100,8 @@ fn sum(values: &[&Value], ordered: bool) -> Result<Value, Failure> {
     }
 }
 
-/// Returns whether a float has few enough significant bits that thousands of such values sum
-/// exactly.
+/// Returns whether a float has so few significant bits that adding thousands of similar floats
+/// causes no rounding.
 fn sums_exactly(value: &Value) -> bool {
     matches!(value, Value::Real(real) if (real * 1024.0).fract() == 0.0 && real.abs() < 1e9)
 }

@@ -3,8 +3,8 @@
 //!
 //! [`expect`] runs a plan over the entries of a [`table`], and [`Expected::check`] compares an
 //! actual outcome with the result. The expectation allows for every valid outcome. Tied rows may
-//! come in any order ([`Tie`]), some warnings are optional ([`Notes`]), and behaviour that neither
-//! document defines is [`Failure::Unspecified`].
+//! come in any order ([`Tie`]), and some warnings are optional ([`SideEffects`]). Behaviour that
+//! neither the specification nor the manual defines is [`Failure::Unspecified`].
 
 pub(crate) mod eval;
 mod group;
@@ -25,7 +25,8 @@ use value::{Kind, Value};
 
 pub(crate) type Cells = Vec<Value>;
 
-/// A set of tied rows. Any `take` of them may come next, in any order.
+/// A set of rows whose relative order is unspecified. The output must continue with `take` of these
+/// rows, but may choose any of them in any order.
 #[derive(Clone, Debug)]
 pub(crate) struct Tie {
     rows: Vec<Cells>,
@@ -41,8 +42,8 @@ pub(crate) struct Expected {
     pub(crate) failure: Option<Failure>,
     /// Whether the requested ranges contain a lock.
     has_lock: bool,
-    /// Whether a limit ends the plan early. If so, the warnings depend on read-ahead and are not
-    /// checked.
+    /// Whether a limit ends the plan early. If so, warnings are not checked, because their number
+    /// depends on how many rows the implementation reads ahead.
     ends_early: bool,
     pub(crate) notes: Notes,
 }
@@ -177,8 +178,8 @@ impl Expected {
         }
     }
 
-    /// Applies `transform` to each row, dropping the row if it returns `None`. Stops at the first
-    /// row that fails.
+    /// Applies `change` to each row, and drops the rows for which `change` returns `None`. Stops at
+    /// the first row that fails.
     fn transform(
         &mut self,
         flags: u64,
@@ -254,8 +255,8 @@ impl Expected {
         self.ties.retain(|tie| 0 < tie.take);
     }
 
-    /// Takes all rows as the input of a blocking executor. Also returns whether their order is
-    /// deterministic.
+    /// Takes all rows as the input of a blocking executor (TopN or aggregation). Also returns
+    /// whether the order of the rows is deterministic.
     fn take_all_rows(&mut self) -> Result<(Vec<Cells>, bool), Failure> {
         if let Some(failure) = self.failure.take() {
             return Err(failure);
@@ -294,7 +295,7 @@ impl Expected {
             let rows = tied.iter().map(|(_, row)| row.clone()).collect();
             self.ties.push(Tie { rows, take: tied.len() });
         }
-        // TopN consumes its whole input, so its limit does not end the plan early unless it is 0.
+        // TopN consumes its whole input, so its limit ends the plan early only if the limit is 0.
         let ends_early = self.ends_early;
         self.limit(top_n.limit());
         self.ends_early = ends_early || top_n.limit() == 0;

@@ -53,7 +53,8 @@ impl Outcome {
         for warning in &response.warnings {
             *warnings.entry(warning.code()).or_default() += 1;
         }
-        // Test plans set the maximum warning limit, so the response must list every warning.
+        // Test plans request the highest possible warning limit, so the response must list every
+        // warning.
         if response.warning_count() != response.warnings.len() as i64 {
             let listed = response.warnings.len();
             return Err(format!(

@@ -28,7 +28,7 @@ pub(crate) struct Table {
     pub(crate) id: i64,
     pub(crate) columns: Vec<Column>,
     /// The offset of the primary key column that serves as the handle. If `None`, rows have a
-    /// hidden row id.
+    /// hidden row ID.
     pub(crate) handle: Option<usize>,
     pub(crate) indexes: Vec<Index>,
 }
@@ -36,9 +36,9 @@ pub(crate) struct Table {
 /// The row encoding.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Format {
-    /// Row format v2, with wide ids and offsets only when needed.
+    /// Row format v2, with 4-byte IDs and offsets only when needed.
     New,
-    /// Row format v2, always with wide ids and offsets.
+    /// Row format v2, always with 4-byte IDs and offsets.
     Large,
     /// Row format v1, written by early TiDB versions.
     Old,
@@ -58,7 +58,7 @@ pub(crate) struct Entry {
     pub(crate) key: Vec<u8>,
     pub(crate) value: Vec<u8>,
     pub(crate) handle: i64,
-    /// The values by column id. Omits columns added after the row was written.
+    /// The values by column ID. Omits columns added after the row was written.
     pub(crate) columns: Vec<(i64, Value)>,
 }
 
@@ -95,7 +95,7 @@ impl Column {
 }
 
 impl Table {
-    /// Returns the handle column: the primary key column or the hidden row id.
+    /// Returns the handle column: the primary key column or the hidden row ID.
     pub(crate) fn handle_column(&self) -> Column {
         match self.handle {
             Some(at) => self.columns[at].clone(),
@@ -103,7 +103,8 @@ impl Table {
         }
     }
 
-    /// Returns a row's value in a column, taking the handle and the default value into account.
+    /// Returns a row's value in a column. This is the handle for the handle column, and the default
+    /// value for a column that was added after the row was written.
     pub(crate) fn value(&self, row: &Row, column: usize) -> Value {
         let Column { default, .. } = &self.columns[column];
         if self.handle == Some(column) {
@@ -187,7 +188,7 @@ pub(crate) fn all_entries(table: i64, index: i64) -> KeyRange {
     KeyRange::new([&prefix[..], b"\0"].concat(), [&prefix[..], b"\xfb"].concat())
 }
 
-/// Returns TinySQL's point range for `key`, which covers all keys with that prefix.
+/// Returns TinySQL's point range for `key`. The range covers all keys that start with `key`.
 pub(crate) fn point(key: Vec<u8>) -> KeyRange {
     let mut end = key.clone();
     for byte in end.iter_mut().rev() {
@@ -241,8 +242,8 @@ fn new_row(cells: &[(i64, Kind, Value)], large: bool) -> Vec<u8> {
     out
 }
 
-/// Appends an integer in the smallest of 1, 2, 4 or 8 bytes that holds it. `sign` is 1 for signed
-/// integers and 0 for unsigned ones.
+/// Appends an integer using the shortest sufficient width: 1, 2, 4 or 8 bytes. `sign` is 1 for
+/// signed integers and 0 for unsigned integers.
 fn shortest(int: u64, sign: u32, out: &mut Vec<u8>) {
     let fits = |bytes: &usize| {
         let unused = 64 - 8 * *bytes as u32;

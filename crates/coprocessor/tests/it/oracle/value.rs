@@ -1,5 +1,5 @@
-//! Oracle values and their TinySQL datum encoding. This deliberately shares no code with the crate
-//! under test, because a bug in shared code would go undetected.
+//! Oracle values and their TinySQL datum encoding. This module deliberately shares no code with the
+//! crate under test, because a bug in shared code would go undetected.
 
 use std::cmp::Ordering;
 
@@ -69,7 +69,8 @@ impl Value {
         }
     }
 
-    /// Appends a canonical encoding. Two values have the same encoding exactly when they are equal.
+    /// Appends a canonical encoding. Two values have the same encoding if and only if they are
+    /// equal.
     pub(crate) fn identify(&self, out: &mut Vec<u8>) {
         match self {
             Value::Null => out.push(0),

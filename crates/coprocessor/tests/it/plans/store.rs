@@ -14,7 +14,8 @@ pub(crate) const TABLE: i64 = 24;
 pub(crate) const INDEX_A: i64 = 1;
 pub(crate) const INDEX_B: i64 = 2;
 
-/// The name, MySQL type code and flags of each column. Column ids are the positions, starting at 1.
+/// The name, MySQL type code and flags of each column. A column's ID is its position in this list,
+/// starting at 1.
 const COLUMNS: [(&str, i32, i32); 6] =
     [("id", 8, 3), ("a", 3, 8), ("b", 15, 4), ("c", 5, 0), ("u", 8, 32), ("d", 1, 0)];
 

@@ -1,5 +1,5 @@
-//! Generates random expressions that cover every pushed-down function, typed as TinySQL would type
-//! them.
+//! Generates random expressions that cover every pushed-down function. The expressions have the
+//! types that TinySQL would give them.
 
 use proto::tipb::{Expr, FieldType, ScalarFuncSig as Sig};
 
@@ -116,8 +116,8 @@ impl Generator {
         }
     }
 
-    /// Picks a signature from `family` and generates `count` arguments that are all integers, all
-    /// numbers or all strings.
+    /// Picks one of `signatures` and generates `count` arguments that are all integers, all numbers
+    /// or all strings.
     fn signature_and_args(
         &mut self,
         family: Family,
@@ -139,8 +139,8 @@ impl Generator {
         self.expr(kind, columns, depth)
     }
 
-    /// Generates an argument for a float parameter. It may be of any kind, because TinySQL inserts
-    /// no casts.
+    /// Generates an argument for a float parameter. The argument may be of any kind, because
+    /// TinySQL inserts no casts.
     fn number(&mut self, columns: &[FieldType], depth: u32) -> Expr {
         let kinds = [Kind::Real, Kind::Real, Kind::Real, Kind::Real, Kind::Int, Kind::Uint];
         let kind = if self.percent(6) { Kind::Text } else { *self.pick(&kinds) };

@@ -70,8 +70,8 @@ impl Generator {
             Kind::Real => Value::Real(self.real()),
             Kind::Text if self.percent(3) => Value::Text(vec![255; self.rng.usize(..400)]),
             Kind::Text => {
-                // Malformed numbers affect numeric comparisons, so generate them only along with
-                // extreme values.
+                // The strings after the first 17 are malformed or out-of-range numbers. Converting
+                // them can raise warnings, so use them only when extreme values are enabled.
                 let texts = if self.use_extremes { &TEXTS[..] } else { &TEXTS[..17] };
                 let text = *self.pick(texts);
                 Value::text(text)

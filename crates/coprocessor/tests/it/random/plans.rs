@@ -29,8 +29,8 @@ impl Generator {
             let message = scan.idx_scan.as_mut().unwrap();
             scanned = message.columns.clone();
             if ranges.len() == 1 {
-                // TinySQL sets `unique` only for lookups of complete index values, so it may be
-                // unset for a unique index.
+                // TinySQL sets `unique` only when it looks up a value for every indexed column, so
+                // the flag may be false even for a unique index.
                 message.unique = Some(index.unique && self.percent(50));
             }
             executors.push(scan);

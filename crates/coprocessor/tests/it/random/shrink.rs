@@ -12,8 +12,7 @@ const TRIES: usize = 3_000;
 
 /// Returns the smallest failing case found, and its failure message.
 pub(super) fn smallest(mut case: Case, mut mismatch: String) -> (Case, String) {
-    // Silence the panic hook, which would otherwise print a message for every candidate that
-    // panics.
+    // Disable the panic hook, because it would print a message for every candidate that panics.
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));
     let mut tries = 0;
@@ -34,8 +33,8 @@ pub(super) fn smallest(mut case: Case, mut mismatch: String) -> (Case, String) {
     (case, mismatch)
 }
 
-/// Returns candidates that each omit or simplify part of `case`. Some are invalid plans, which are
-/// correctly rejected and therefore pass.
+/// Returns candidates that each omit or simplify part of `case`. Some candidates are invalid plans.
+/// The coprocessor correctly rejects those, so they do not reproduce the failure.
 fn candidates(case: &Case) -> Vec<Case> {
     let mut cases = Vec::new();
     let mut with = |change: &dyn Fn(&mut Case)| {

@@ -80,8 +80,8 @@ impl Generator {
         (table, rows)
     }
 
-    /// Generates fewer than `max_rows` rows, and occasionally two more with the minimum and maximum
-    /// handles.
+    /// Generates fewer than `max_rows` rows. Occasionally adds two more rows, with the minimum and
+    /// maximum handles.
     pub(crate) fn rows(&mut self, table: &Table, max_rows: usize) -> Vec<Row> {
         let mut handles = BTreeSet::new();
         let mut next = self.rng.i64(-20..20);
@@ -92,7 +92,7 @@ impl Generator {
         if self.percent(10) {
             handles.extend([i64::MIN, i64::MAX]);
         }
-        // Sometimes give one column distinct values, which makes a unique index possible.
+        // Sometimes give one column distinct values, so that the table can have a unique index.
         let distinct = self.rng.usize(..=2 * table.columns.len());
         let mut rows = Vec::new();
         for (number, handle) in handles.into_iter().enumerate() {
