@@ -4,12 +4,13 @@ use types::Bytes;
 
 use crate::{ColumnFamily, Error, KEY_BYTES_MAX, Result};
 
-/// Keys and values smaller than this are copied before an engine keeps them in memory. They arrive
-/// as slices of network buffers, and retaining a small slice would pin its whole buffer.
+/// Keys and values smaller than this many bytes are copied before an engine keeps them in memory.
+/// Keys and values arrive as slices of network buffers, and retaining a small slice would pin its
+/// whole buffer.
 const SHARED_MIN: usize = 4 << 10;
 
-/// Returns bytes that are safe to retain in memory. Small slices are copied and large ones are
-/// shared.
+/// Returns a version of `bytes` that can be retained without pinning a much larger buffer. Small
+/// slices are copied and large slices are shared.
 pub(crate) fn owned(bytes: &Bytes) -> Bytes {
     if bytes.len() < SHARED_MIN { Bytes::copy_from_slice(bytes) } else { bytes.clone() }
 }
@@ -39,12 +40,15 @@ impl WriteBatch {
         WriteBatch::default()
     }
 
-    /// Creates an empty batch whose keys and values will all have passed through [`owned`] already.
+    /// Creates an empty batch whose keys and values need no copying. The caller must only add keys
+    /// and values that were returned by [`owned`].
     pub(crate) fn new_owned() -> WriteBatch {
         WriteBatch { are_owned: true, ..WriteBatch::default() }
     }
 
-    /// Returns a function that makes this batch's keys and values safe to retain in memory.
+    /// Returns the function to apply to each key and value before retaining it in memory. The
+    /// function calls [`owned`], unless the batch was created with
+    /// [`new_owned`](WriteBatch::new_owned).
     pub(crate) fn to_owned_fn(&self) -> fn(Bytes) -> Bytes {
         if self.are_owned { |bytes| bytes } else { |bytes| owned(&bytes) }
     }
@@ -78,8 +82,8 @@ impl WriteBatch {
         self.ops
     }
 
-    /// Rejects empty and oversized keys. Callers validate keys much earlier, but a missed check
-    /// must not make an engine lose a write or panic.
+    /// Rejects empty and oversized keys. Callers normally validate keys much earlier. This check
+    /// ensures that an invalid key can never make an engine panic or lose a write.
     pub(crate) fn check(&self) -> Result<()> {
         let mut lengths = self.ops.iter().map(|op| match op {
             Op::Put(_, key, _) | Op::Delete(_, key) => key.len(),

@@ -1,9 +1,9 @@
 //! Estimates of the temporary disk space that compactions need.
 //!
 //! A compaction writes all of its output before it deletes its input. Both on-disk engines use
-//! levelled compaction. All of L0 is compacted at once with the overlapping SSTs of the base level,
-//! which is the first non-empty level below L0. Deeper levels are compacted one SST at a time, with
-//! the roughly ten SSTs that it overlaps in the next level.
+//! levelled compaction. The base level is the first non-empty level below L0. All of L0 is
+//! compacted at once, together with the overlapping SSTs of the base level. Deeper levels are
+//! compacted one SST at a time, together with about ten overlapping SSTs from the next level.
 
 use std::path::Path;
 
@@ -18,8 +18,8 @@ const SST_BYTES: u64 = 64 << 20;
 /// The maximum size of the base level: its target size plus one excess SST.
 const BASE_LEVEL_BYTES: u64 = 5 * SST_BYTES;
 
-/// The input size of a compaction below the base level: one SST, the ten that it overlaps in the
-/// next level, and one more at each end.
+/// The input size of a compaction below the base level. The input is one SST, ten overlapping SSTs
+/// from the next level, and one partially overlapping SST at each end.
 const DEEP_COMPACTION_BYTES: u64 = 13 * SST_BYTES;
 
 /// Estimates the size of the largest pending compaction of an LSM tree. `levels` holds the size of
@@ -36,7 +36,7 @@ pub(crate) fn largest(levels: &[u64]) -> u64 {
 }
 
 /// Returns `DiskFull` if the disk that holds `dir` lacks the space for a full compaction of `bytes`
-/// of data. The output is written before the input is deleted.
+/// bytes. A compaction needs room for all of its output before it can delete its input.
 pub(crate) fn check_disk_space(dir: &Path, bytes: u64) -> Result<()> {
     let (capacity, available) = disk_space(dir);
     if 0 < capacity && available < bytes + limits::DISK_COMPACTION_RESERVE_BYTES {

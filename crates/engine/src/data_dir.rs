@@ -1,12 +1,12 @@
 //! The data directory of a store or scheduler member, with its `FORMAT` and `LOCK` files.
 //!
-//! `FORMAT` records the directory's owner and on-disk format version. A process with different
-//! settings, a different cluster or an older binary therefore fails with a clear error instead of
-//! misreading the data. `LOCK` is held from before `FORMAT` is read until after the last write, so
-//! two processes never share a directory.
+//! `FORMAT` records the directory's owner and on-disk format version. A process therefore fails
+//! with a clear error, instead of misreading the data, if it has incompatible settings, belongs to
+//! a different cluster or runs an older binary. A process locks `LOCK` before it reads `FORMAT` and
+//! holds the lock until after its last write, so two processes never share a directory.
 //!
-//! Invariant: `FORMAT` is written last. A directory that has it is fully initialized. A directory
-//! without it holds no acknowledged data and can be initialized again.
+//! Invariant: `FORMAT` is written last. A directory with a `FORMAT` file is fully initialized. A
+//! directory without that file holds no acknowledged data and can be initialized again.
 //!
 //! docs/internals/formats.md describes the encoding. Other modules manage the remaining files in
 //! the directory.
@@ -25,7 +25,8 @@ use types::{
 
 use crate::{Error, Kind, Result};
 
-/// The data directory format that this binary creates, which is the newest one it supports.
+/// The format version of the data directories that this binary creates. It is also the newest
+/// version that this binary supports.
 ///
 /// - 1: a store has no Raft log and syncs its engine on every write.
 /// - 2: each region has a Raft log. Nothing else differs.
@@ -40,11 +41,11 @@ const LOCK_FILE: &str = "LOCK";
 /// The magic bytes at the start of a `FORMAT` file. They must never change.
 const MAGIC: &[u8; 8] = b"TINYKV\r\n";
 
-/// The version of the record in `FORMAT`. In every record version, the first field must be the
-/// format version.
+/// The encoding version of the record in `FORMAT`. The first field of the record must always be the
+/// format version, so that an older binary can still read and report it.
 const RECORD_VERSION: u8 = 1;
 
-/// The engine byte written for a scheduler member, which has no engine.
+/// The engine byte in the `FORMAT` file of a scheduler member. Scheduler members have no engine.
 const NO_ENGINE: u8 = 0xFF;
 
 /// File names allowed in a directory without `FORMAT`. An interrupted initialization or the file
@@ -92,8 +93,7 @@ impl fmt::Display for Owner {
 pub struct Identity {
     /// The cluster that the directory belongs to.
     pub cluster_id: ClusterId,
-    /// The API mode, which determines the commands that the cluster accepts and the on-disk key
-    /// encoding.
+    /// The API mode. It determines the on-disk key encoding and which commands the cluster accepts.
     pub api_mode: ApiMode,
     /// The store or scheduler member that owns the directory.
     pub owner: Owner,
@@ -124,8 +124,8 @@ pub enum Role {
 }
 
 impl Expected {
-    /// Describes how `found` differs from the expected identity and how to fix that. Returns `None`
-    /// if it matches.
+    /// Describes how `found` differs from the expected identity, and suggests a remedy. Returns
+    /// `None` if the identities match.
     fn describe_mismatch(&self, found: &Identity) -> Option<String> {
         match (self.role, found.owner) {
             (Role::Store { .. }, Owner::Store { .. })
@@ -176,7 +176,7 @@ impl Expected {
 
 /// An exclusively locked data directory whose `FORMAT` has been read but not yet validated.
 ///
-/// A new node holds this while it obtains the IDs that it needs to initialize the directory.
+/// A new node keeps the directory in this state while it obtains the IDs to write to `FORMAT`.
 #[derive(Debug)]
 pub struct LockedDir {
     fs: Arc<dyn Fs>,
@@ -189,9 +189,9 @@ impl LockedDir {
     /// Creates the directory if it is missing, locks it and reads `FORMAT` if that file exists.
     ///
     /// # Errors
-    /// Returns `Locked` if another process holds the lock. Returns `Mismatch`, without modifying
-    /// the directory, if it contains unrelated files. Returns `NewerFormat` or `Corrupt` if
-    /// `FORMAT` cannot be decoded, and `Io` on an I/O error.
+    /// Returns `Locked` if another process holds the lock. Returns `Mismatch` if the directory has
+    /// no `FORMAT` but contains unrelated files. The directory is not modified in that case.
+    /// Returns `NewerFormat` or `Corrupt` if `FORMAT` cannot be decoded, and `Io` on an I/O error.
     pub fn lock(fs: Arc<dyn Fs>, path: &Path) -> Result<LockedDir> {
         reject_foreign_dir(&*fs, path)?;
         fs.create_dir_all(path).map_err(|error| io_error("creation", path, error))?;
@@ -200,7 +200,8 @@ impl LockedDir {
         let Some(lock) = taken else {
             return Err(Error::Locked { path: path.to_owned(), holder: holder(&*fs, &lock_path) });
         };
-        // The operator or an earlier release may have created the directory.
+        // Restrict the permissions even if the directory already existed. An operator or an earlier
+        // release may have created it with wider ones.
         fs.make_private(path);
         let format_path = path.join(FORMAT_FILE);
         let bytes = fs.read(&format_path).map_err(|error| io_error("read", &format_path, error))?;
@@ -411,15 +412,16 @@ fn is_leftover(name: &str) -> bool {
     })
 }
 
-/// Fsyncs the directory, and also its ancestors if it is new. This is needed even if this process
-/// created no entries, because an earlier process may have created one and then crashed or failed
-/// to fsync it.
+/// Fsyncs the directory. If `is_new` is true, also fsyncs its ancestors.
+///
+/// The fsyncs are needed even if this process created no directory entries. An earlier process may
+/// have created an entry without making it durable.
 fn sync_dirs(fs: &dyn Fs, path: &Path, is_new: bool) -> io::Result<()> {
     fs.sync_dir(path)?;
     for ancestor in path.ancestors().skip(1).take_while(|_| is_new) {
         match fs.sync_dir(ancestor) {
-            // This process cannot have created an entry in a directory that it cannot read or
-            // write.
+            // Stop at an ancestor that this process cannot read or write, because it cannot have
+            // created an entry there.
             Err(error)
                 if matches!(
                     error.kind(),

@@ -32,9 +32,9 @@ pub enum Error {
         /// A description of the corruption, including the offset if it is known.
         detail: String,
     },
-    /// The disk is full. If it fills up during a write, the engine returns `Poisoned` with this
-    /// error as the cause. A store normally stops writing before that happens (see
-    /// `types::limits::DISK_RESERVE_BYTES`).
+    /// The disk is full. If the disk fills up in the middle of a write, the engine instead returns
+    /// `Poisoned` with this error as the cause. A store normally stops writing before the disk is
+    /// full (see `types::limits::DISK_RESERVE_BYTES`).
     #[error("no space left for {}", path.display())]
     DiskFull {
         /// The data directory.

@@ -1,4 +1,4 @@
-//! The default on-disk engine, built on fjall, an LSM tree written in Rust.
+//! The default on-disk engine. It is built on fjall, an LSM tree written in Rust.
 //!
 //! Each directory holds one database with one fjall keyspace per column family. All keyspaces share
 //! one WAL, which fjall calls the journal. Each write is appended to the journal and handed to the
@@ -6,29 +6,30 @@
 //!
 //! This module works around several limitations of fjall:
 //!
-//! - **Writers publish snapshots.** fjall also advances its visible sequence number when a
-//!   background thread installs SSTs, which can expose a partially applied batch. The engine
-//!   therefore takes a snapshot after each write, while no batch is in flight, and gives it to all
-//!   readers until the next write. A reader only pays for a reference count, and never waits for a
-//!   manifest write (`view.rs`).
+//! - **Writers publish snapshots.** fjall advances its visible sequence number whenever a
+//!   background thread installs SSTs, so a snapshot taken by a reader could see a partially applied
+//!   batch. The engine therefore takes a snapshot after each write, while no batch is in flight.
+//!   All readers share that snapshot until the next write. A reader only increments a reference
+//!   count, and never waits for a manifest write (`view.rs`).
 //! - **Write stalls happen outside fjall.** fjall waits for its background threads without noticing
-//!   if they have died, for example on a full disk. A write that would stall waits in this module
-//!   instead, where the failure is detected.
-//! - **Flushed memtables are released promptly.** fjall keeps them until the next memtable fills
-//!   up. Each flush therefore ends with a second, tiny flush of a no-op write. A concurrent reader
-//!   delays the release until the following flush.
-//! - **Old journals are deleted.** fjall keeps a journal until every column family written in it
-//!   has an SST with newer data. If compaction removes all SSTs of a rarely written column family,
-//!   that never happens and journals pile up. When there are too many journals, and at the end of a
-//!   flush, the engine gives every column family a new SST by flushing a no-op write.
+//!   if they have died, for example on a full disk. A write that would stall in fjall waits in this
+//!   module instead, so that dead threads are detected.
+//! - **Flushed memtables are released promptly.** fjall keeps a flushed memtable until the next
+//!   memtable fills up. Each flush therefore ends with a second, tiny flush of a no-op write. A
+//!   concurrent reader delays the release until the following flush.
+//! - **Old journals are deleted.** fjall keeps a journal until every column family with writes in
+//!   that journal has an SST with newer data. If compaction removes all SSTs of a rarely written
+//!   column family, this condition is never met and journals pile up. The engine therefore gives
+//!   every column family a new SST by flushing a no-op write. It does so when there are too many
+//!   journals, and at the end of a flush.
 //! - **Compactions are throttled** to leave disk space and bandwidth for other writers
 //!   (`throttle.rs`).
 //! - **A failed fsync is never reported as a success**, either while running (`syncs.rs`) or after
 //!   a restart (`journal.rs`, `startup.rs`, `manifest_repair.rs`).
 //! - **Corruption is returned as a typed error**, and poisons the engine.
 //!
-//! Versions dropped by a compaction stay on disk while the published snapshot predates the
-//! compaction, that is, until the next write or flush.
+//! Versions dropped by a compaction stay on disk until the next write or flush, because the
+//! published snapshot still references them.
 
 mod iter;
 mod journal;
@@ -76,12 +77,13 @@ use crate::{
     Statistics, WriteBatch, error::is_disk_full, load, poison::Poison,
 };
 
-/// Writes stall above this many sealed memtables. It is below fjall's own limit of four, at which
-/// fjall blocks without checking that its threads are alive.
+/// Writes stall while a column family has more sealed memtables than this. The value is below
+/// fjall's own limit of four, because fjall blocks at that limit without checking that its threads
+/// are alive.
 const SEALED_MEMTABLES_MAX: usize = 2;
 
-/// Writes stall above this many L0 runs. It is below fjall's own limit of 30, at which fjall blocks
-/// without checking that its threads are alive.
+/// Writes stall while a column family has more L0 runs than this. The value is below fjall's own
+/// limit of 30, because fjall blocks at that limit without checking that its threads are alive.
 const L0_RUNS_MAX: usize = 26;
 
 /// The number of L0 runs at which fjall starts a compaction.
@@ -91,9 +93,9 @@ const L0_COMPACTION_TRIGGER: usize = 4;
 /// flush produces an SST.
 const NOOP_KEY: &[u8] = &[0];
 
-/// More journals than this indicate that a column family is pinning them. Otherwise they would have
-/// been deleted, because above 512 MiB of journals fjall flushes the memtables that depend on the
-/// oldest one.
+/// The maximum number of journals in normal operation. Once the journals exceed 512 MiB, fjall
+/// flushes the memtables that depend on the oldest journal and deletes that journal. A higher count
+/// therefore means that a column family without SSTs is pinning old journals.
 const JOURNALS_MAX: usize = if cfg!(test) { 1 } else { 10 };
 
 /// The compaction size estimate is refreshed each time this many bytes have been written.
@@ -102,13 +104,16 @@ const ESTIMATE_INTERVAL_BYTES: u64 = 8 << 20;
 /// How often a stalled writer polls the background threads' progress. fjall offers no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// After this many consecutive polls with no running compaction, a stalled writer assumes that none
-/// is about to start.
+/// A stalled writer stops waiting for L0 to shrink after this many consecutive polls find no
+/// running compaction.
 const IDLE_POLLS: u32 = 200;
 
-/// The number of worker threads beyond the compaction concurrency limit. fjall's first worker only
-/// flushes. It requeues compaction requests, and spins on them while all other workers are busy.
-/// Spare workers take those requests and sleep until they may run (`throttle.rs`).
+/// The number of extra worker threads, in addition to the flush worker and one worker per
+/// concurrent compaction.
+///
+/// fjall's first worker only runs flushes. It puts compaction requests back in the queue, so it
+/// busy-loops while all other workers are occupied. The spare workers dequeue those requests and
+/// sleep until the compaction may run (`throttle.rs`).
 const SPARE_WORKERS: usize = 3;
 
 /// An [`Engine`] backed by fjall.
@@ -118,7 +123,7 @@ pub struct FjallEngine {
     writing: Mutex<()>,
     published: ArcSwap<FjallSnapshot>,
     samples: Samples,
-    /// The journal count above which the engine next tries to free journals.
+    /// The engine next tries to free journals when the journal count exceeds this threshold.
     journals_allowed: AtomicUsize,
     /// The estimated size of the largest pending compaction, as of the last refresh.
     largest_compaction: AtomicU64,
@@ -141,8 +146,8 @@ struct Core {
 }
 
 impl Drop for Core {
-    /// Cancels compactions that are waiting for disk space. Closing the database joins its threads,
-    /// so it would otherwise hang.
+    /// Cancels compactions that are waiting for disk space. Closing the database joins the
+    /// background threads, and would hang on a waiting compaction.
     fn drop(&mut self) {
         self.throttle.close();
     }
@@ -157,9 +162,9 @@ struct FjallSnapshot {
 impl FjallEngine {
     /// Opens the database in `dir`, creating it if it is missing.
     ///
-    /// This replays the journal. A truncated record or one with a hole is dropped along with all
-    /// later records, since none of them was acknowledged as durable. Other corruption is an error,
-    /// provided that fjall can distinguish it from a torn write.
+    /// Opening replays the journal. Replay stops at the first record that is truncated or has a
+    /// hole, because neither that record nor any later record was acknowledged as durable. Other
+    /// corruption is an error, provided that fjall can distinguish it from a torn write.
     pub fn open(dir: &Path, options: &Options) -> Result<FjallEngine> {
         startup::prepare(dir)?;
         // fjall does not validate everything it reads, and can panic on corrupt files.
@@ -190,7 +195,7 @@ impl FjallEngine {
         self.writing.lock().expect("write lock poisoned")
     }
 
-    /// Publishes a snapshot of all writes so far. The caller must hold `writing`.
+    /// Publishes a snapshot of all writes so far. The caller must hold `write_lock`.
     fn publish(&self) {
         let view = Arc::new(View::of(&self.core, Some(&self.published.load().view)));
         self.published.store(Arc::new(FjallSnapshot { view, core: self.core.clone() }));
@@ -207,11 +212,11 @@ impl FjallEngine {
         touched.try_for_each(|family| self.core.wait_for_background(family))
     }
 
-    /// Seals the memtables of the given column families, which starts a background flush. The
-    /// caller must hold `writing`.
+    /// Seals the memtables of the given column families and starts flushing them in the background.
+    /// The caller must hold `write_lock`.
     fn rotate(&self, families: &[ColumnFamily]) -> Result<()> {
-        // An SST is durable as soon as it is installed. To keep batches atomic, every batch with
-        // data in the SST must be durable first.
+        // An SST is durable as soon as it is installed, but it holds only one column family's part
+        // of each batch. Sync the journal first, so that a crash cannot leave a partial batch.
         self.sync()?;
         families.iter().try_for_each(|family| {
             let rotated = self.core.keyspace(*family).rotate_memtable();
@@ -219,8 +224,8 @@ impl FjallEngine {
         })
     }
 
-    /// Flushes a no-op write to each given column family, so that each gets a new SST in the
-    /// background. The caller must hold `writing`.
+    /// Forces a new SST in each given column family, by making a no-op write and flushing it in the
+    /// background. The caller must hold `write_lock`.
     fn force_flush(&self, families: &[ColumnFamily]) -> Result<()> {
         let core = &*self.core;
         for &family in families {
@@ -237,8 +242,8 @@ impl FjallEngine {
         self.rotate(families)
     }
 
-    /// Refreshes the estimate of the largest pending compaction. This blocks while fjall installs
-    /// SSTs, so [`Engine::headroom`] uses the cached estimate instead.
+    /// Refreshes the cached estimate of the largest pending compaction. [`Engine::headroom`] only
+    /// reads the cached value, because computing the estimate blocks while fjall installs SSTs.
     fn refresh_compaction_estimate(&self) {
         let largest = self.core.keyspaces.iter().map(|keyspace| {
             let version = ::fjall::AbstractTree::current_version(&keyspace.tree);
@@ -249,7 +254,7 @@ impl FjallEngine {
     }
 
     /// Forces a flush if too many journals have accumulated, so that fjall can delete them. The
-    /// caller must hold `writing`.
+    /// caller must hold `write_lock`.
     fn free_journals(&self) -> Result<()> {
         let journals = self.core.database.journal_count();
         if journals <= JOURNALS_MAX {
@@ -338,7 +343,7 @@ impl Engine for FjallEngine {
         for family in ColumnFamily::ALL {
             core.wait_until(|| core.keyspace(family).sealed_memtable_count() == 0)?;
         }
-        // The published snapshot still pins the flushed memtables, so it has to be replaced.
+        // Replace the published snapshot, because it still pins the flushed memtables.
         let _guard = self.writing();
         self.refresh_compaction_estimate();
         match core.database.journal_count() {
@@ -356,7 +361,7 @@ impl Engine for FjallEngine {
                 .major_compact()
                 .map_err(|error| core.fail("compaction", error))?;
         }
-        // The published snapshot still pins the compaction's input SSTs, so it has to be replaced.
+        // Replace the published snapshot, because it still pins the compaction's input SSTs.
         let _guard = self.writing();
         self.publish();
         Ok(())
@@ -374,7 +379,7 @@ impl Engine for FjallEngine {
     }
 
     fn headroom(&self) -> u64 {
-        // The memtables count too, because they will be flushed and then compacted.
+        // Include the memtables, because they will be flushed and then compacted.
         self.core.database.write_buffer_size() + self.largest_compaction.load(Ordering::Relaxed)
     }
 
@@ -405,7 +410,7 @@ impl Snapshot for FjallSnapshot {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         self.core.poison.check()?;
         if KEY_BYTES_MAX < key.len() {
-            return Ok(None); // such a key cannot exist, and fjall would panic on it
+            return Ok(None); // an oversized key cannot exist, and would panic fjall
         }
         let found = self.core.read(|| Ok(self.view.get(family, key)?))?;
         Ok(found.map(Bytes::from))
@@ -493,7 +498,7 @@ impl Core {
     }
 
     /// Runs a read that may access SSTs, and reports a panic as corruption. fjall can panic on a
-    /// corrupt block that passes its checks.
+    /// corrupt block that its own validation does not catch.
     fn read<T>(&self, read: impl FnOnce() -> ::fjall::Result<T>) -> Result<T> {
         match catch_unwind(AssertUnwindSafe(read)) {
             Ok(Ok(found)) => Ok(found),
@@ -511,24 +516,25 @@ impl Core {
         followed.map_err(|error| self.fail("WAL write", ::fjall::Error::Io(error)))
     }
 
-    /// Blocks until fjall can apply a write to `family` without stalling.
+    /// Blocks until fjall can apply a write to `cf` without stalling.
     fn wait_for_background(&self, family: ColumnFamily) -> Result<()> {
         let keyspace = self.keyspace(family);
         let mut idle_polls = 0;
         self.wait_until(|| {
-            // Only a flush triggers compactions. If none is running, the stall would never end, so
-            // let the writer proceed to the next flush.
+            // fjall only starts compactions after a flush. If no compaction is running, L0 will
+            // never shrink, so let the writer continue and trigger the next flush.
             idle_polls = if self.database.active_compactions() == 0 { idle_polls + 1 } else { 0 };
             keyspace.sealed_memtable_count() <= SEALED_MEMTABLES_MAX
                 && (self.can_add_l0_run(family) || IDLE_POLLS < idle_polls)
         })
     }
 
-    /// Returns true if `family` can take another L0 run. Readers, and compactions in particular,
-    /// hold one block of each run in memory, and a large value makes a large block.
+    /// Returns true if `cf` can take another L0 run. The limit depends on memory use as well as on
+    /// the run count. A read or compaction holds one block of each run in memory, and large values
+    /// make blocks large.
     ///
     /// The memory limit is ignored while compactions are waiting for disk space, because further
-    /// writes may be what frees that space.
+    /// writes may be needed to free that space.
     fn can_add_l0_run(&self, family: ColumnFamily) -> bool {
         let version = ::fjall::AbstractTree::current_version(&self.keyspace(family).tree);
         let runs = version.l0().run_count();
@@ -549,7 +555,8 @@ impl Core {
         checked.map_err(|error| self.fail("background work", error))
     }
 
-    /// Polls until `done` returns true. Returns an error if fjall's background threads die first.
+    /// Polls until `condition` returns true. Returns an error if fjall's background threads die
+    /// first.
     fn wait_until(&self, mut done: impl FnMut() -> bool) -> Result<()> {
         while !done() {
             self.check_background()?;
@@ -563,8 +570,8 @@ impl Core {
     }
 }
 
-/// Returns the disk space used by journal files. fjall's own figure includes preallocated space
-/// that is not in use.
+/// Returns the disk space used by journal files. The size that fjall reports is too high, because
+/// it includes unused preallocated space.
 fn wal_bytes(dir: &Path) -> u64 {
     let Ok(files) = fs::read_dir(dir) else {
         return 0;

@@ -15,19 +15,19 @@
 //!    successful [`Engine::sync`]. An on-disk engine loses unsynced batches only if the machine
 //!    crashes. Killing the process loses nothing, unless the write buffer is enabled
 //!    ([`Options::write_buffer_bytes`]).
-//! 3. **Isolation.** A [`Snapshot`] and its iterators see exactly the batches written before it was
-//!    taken. Later writes, range deletions, flushes and compactions do not affect them.
+//! 3. **Isolation.** A [`Snapshot`] and its iterators see exactly the batches written before the
+//!    snapshot was taken. Later writes, range deletions, flushes and compactions are invisible.
 //! 4. **Poisoning.** After a failed write, fsync or checksum verification, every call returns
 //!    [`Error::Poisoned`] until the engine is reopened. Nothing is retried, because the kernel
 //!    drops the dirty pages after a failed `fsync`. A batch whose write failed may be present after
 //!    a restart. A batch that fails validation ([`Error::KeyLength`]) modifies nothing and does not
 //!    poison the engine.
-//! 5. **Iterator errors.** An iterator returns I/O errors. It never reports one as the end of the
-//!    range.
+//! 5. **Iterator errors.** An iterator returns I/O errors to the caller. It never treats an error
+//!    as the end of the range.
 //! 6. **Range deletion** is not atomic. It may be split into several batches, which are ordered
 //!    with respect to earlier and later writes. It is idempotent.
 //! 7. **Bulk loading** is not atomic either. After a crash, any subset of the loaded pairs may be
-//!    present. If any of them is, so is everything written before the load.
+//!    present. If any loaded pair survives, all writes made before the load survive too.
 //!
 //! Keys are 1 to 65,535 bytes long. Values are arbitrary bytes and may be empty.
 
@@ -92,8 +92,8 @@ pub enum ColumnFamily {
     Lock,
     /// The data column family [`Cf::Write`].
     Write,
-    /// Store metadata: the store's identity, its regions and their applied indexes. It is written
-    /// in the same batches as the data.
+    /// Store metadata: the store's identity, its regions and their applied indexes. Metadata is
+    /// written in the same batches as the data.
     Meta,
 }
 
@@ -126,8 +126,8 @@ impl From<Cf> for ColumnFamily {
 /// A storage engine. The crate documentation defines its contract. All methods block the calling
 /// thread.
 pub trait Engine: fmt::Debug + Send + Sync {
-    /// Returns a snapshot of all writes so far. Taking a snapshot is cheap, but holding one keeps
-    /// obsolete versions on disk.
+    /// Returns a snapshot of all writes so far. Taking a snapshot is cheap, but a live snapshot
+    /// keeps obsolete versions on disk.
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>>;
 
     /// Applies a batch. On return, the batch is visible to new snapshots but is not yet durable.
@@ -136,13 +136,13 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// Blocks until every batch whose write returned before this call is durable.
     fn sync(&self) -> Result<()>;
 
-    /// Deletes every key in `range` (contract point 6). The deletion is not yet durable on return.
+    /// Deletes every key in `range`. The deletion is not atomic, and is not yet durable on return.
     fn delete_range(&self, family: ColumnFamily, range: &KeyRange) -> Result<()> {
         delete_range::by_key(self, family, range)
     }
 
-    /// Bulk-loads pairs sorted by key, which is cheaper than writing them in batches (contract
-    /// point 7). The pairs are not yet durable on return.
+    /// Bulk-loads pairs that are sorted by key. This is cheaper than writing them in batches. The
+    /// load is not atomic, and the pairs are not yet durable on return.
     ///
     /// The column family must have no keys between the first and last loaded key, and that range
     /// must not be written concurrently.
@@ -161,8 +161,8 @@ pub trait Engine: fmt::Debug + Send + Sync {
     /// writes.
     fn compact(&self) -> Result<()>;
 
-    /// Returns the approximate size in bytes of the keys and values in `range`. The error is at
-    /// most the size of the data still in memory.
+    /// Returns the approximate size in bytes of the keys and values in `range`. Data that has not
+    /// been flushed yet may skew the estimate by up to its own size.
     fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64>;
 
     /// Returns a key that splits `range` into two halves of roughly equal size, or `None` if the
@@ -170,7 +170,7 @@ pub trait Engine: fmt::Debug + Send + Sync {
     fn middle_key(&self, family: ColumnFamily, range: &KeyRange) -> Result<Option<Bytes>>;
 
     /// Returns the free disk space in bytes that the engine needs to flush its memtables and run
-    /// its largest pending compaction. Writers must leave this much free. Otherwise compactions
+    /// its largest pending compaction. Writers must leave this much space free, or compactions will
     /// stall and no space can be reclaimed.
     fn headroom(&self) -> u64 {
         0
@@ -195,20 +195,21 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
     #[expect(unused_variables, reason = "only implementations with a cache use the arguments")]
     fn prefetch(&self, family: ColumnFamily, keys: &[Cow<'_, [u8]>]) {}
 
-    /// Returns the version and value of the first entry in [`ColumnFamily::Write`] whose key is
-    /// `key` plus a suffix of [`VERSION_BYTES`] bytes. The version is that suffix, read as a
-    /// big-endian integer. Callers encode versions in descending order, so the first entry is the
-    /// newest.
+    /// Returns the newest version of `key` in [`ColumnFamily::Write`], along with its value.
+    ///
+    /// Each version is stored under `key` followed by the version as a big-endian integer of
+    /// [`VERSION_BYTES`] bytes. Callers encode newer versions as smaller integers, so the first
+    /// matching entry is the newest.
     fn newest(&self, key: &[u8]) -> Result<Option<(u64, Bytes)>> {
         newest::find(key, |family, range| self.iter(family, range))
     }
 
-    /// Returns the value that `version` of `key` refers to, where `version` was returned by
-    /// [`newest`](Snapshot::newest). The value is stored in [`ColumnFamily::Default`] under `key`
-    /// with the suffix `value_version`.
+    /// Returns the user value that a version of `key` refers to. `version` must have been returned
+    /// by [`newest`](Snapshot::newest). The value is stored in [`ColumnFamily::Default`] under
+    /// `key` with the suffix `value_version`.
     ///
-    /// Writers must not modify the value while `version` is the newest version. This allows caches
-    /// to store the two together.
+    /// Writers must not modify the value while `version` is the newest version. This allows a cache
+    /// to store the version and the value together.
     #[expect(unused_variables, reason = "only implementations with a cache use the version")]
     fn value_of(&self, key: &[u8], version: u64, value_version: u64) -> Result<Option<Bytes>> {
         self.get(ColumnFamily::Default, &versioned(key, value_version))
@@ -218,19 +219,19 @@ pub trait Snapshot: fmt::Debug + Send + Sync {
     fn iter(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>>;
 
     /// Like [`iter`](Snapshot::iter), but for latency-sensitive callers. A regular iterator
-    /// silently skips tombstones, which is slow if there is a long run of them. If the engine
-    /// supports it, this iterator returns [`Error::Interrupted`] instead of skipping a long run.
+    /// silently skips tombstones, and skipping a long run of them is slow. This iterator returns
+    /// [`Error::Interrupted`] instead, provided that the engine can detect the run.
     fn iter_bounded(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.iter(family, range)
     }
 
-    /// Like [`iter`](Snapshot::iter), but for large one-off scans. If the engine supports it, the
-    /// scan does not evict cached data.
+    /// Like [`iter`](Snapshot::iter), but for large one-off scans. Engines that can bypass their
+    /// block cache do so, to avoid evicting hot data.
     fn scan(&self, family: ColumnFamily, range: &KeyRange) -> Result<Box<dyn Iter>> {
         self.iter(family, range)
     }
 
-    /// Records that `bytes` of the data read were added to a response. A metered snapshot may
+    /// Records that the read has added `bytes` bytes to its response. A metered snapshot may
     /// interrupt the read if the response grows too large.
     #[expect(unused_variables, reason = "only metered snapshots use the size")]
     fn add_response_bytes(&self, bytes: usize) -> Result<()> {
@@ -271,12 +272,12 @@ pub trait Iter: Send {
     /// Returns the current value. The iterator must be valid.
     fn value(&self) -> &[u8];
 
-    /// Returns the current key as `Bytes`, without copying if the engine supports that.
+    /// Returns the current key as `Bytes`. Some engines can do this without copying.
     fn key_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.key())
     }
 
-    /// Returns the current value as `Bytes`, without copying if the engine supports that.
+    /// Returns the current value as `Bytes`. Some engines can do this without copying.
     fn value_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self.value())
     }

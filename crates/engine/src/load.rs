@@ -8,8 +8,8 @@ use crate::{ColumnFamily, Engine, Result, WriteBatch};
 /// An iterator over key-value pairs in key order.
 pub type Pairs<'a> = dyn Iterator<Item = (Bytes, Bytes)> + 'a;
 
-/// A bulk load only creates SSTs after writing this many bytes in batches, because many small SSTs
-/// slow down reads.
+/// A bulk load writes this many bytes in ordinary batches before it switches to SST ingestion.
+/// Small loads therefore create no SSTs, since many small SSTs would slow down reads.
 #[cfg(any(feature = "fjall", feature = "rocksdb"))]
 pub(crate) const TABLE_BYTES_MIN: usize = 8 << 20;
 

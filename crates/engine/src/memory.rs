@@ -5,10 +5,10 @@
 //! most recently published set of trees. Readers therefore never wait for a writer and never see a
 //! partial batch.
 //!
-//! With a journal ([`MemoryEngine::with_journal`]), the engine also models a disk. It keeps the
-//! trees as of the last sync and the batches written since. [`MemoryEngine::crash`] returns an
-//! engine with a random prefix of those batches, as contract points 1 and 2 allow. Tests can also
-//! inject write, sync and read failures.
+//! With a journal ([`MemoryEngine::with_journal`]), the engine also models a disk. The journal
+//! keeps the trees as of the last sync and the batches written since. [`MemoryEngine::crash`]
+//! returns an engine with the synced data and a random prefix of the unsynced batches, as the
+//! engine contract allows. Tests can also inject write, sync and read failures.
 //!
 //! The engine is deterministic. It has no threads, clocks or randomness of its own.
 
@@ -65,7 +65,8 @@ struct Shared {
 #[derive(Default)]
 struct Writer {
     families: Families<Bytes>,
-    /// The sequence number of the last batch, and of the snapshot that first includes it.
+    /// The sequence number of the last applied batch. Snapshots are numbered after the last batch
+    /// that they include.
     number: u64,
     journal: Option<Journal>,
     fail_write: Option<io::ErrorKind>,
@@ -274,7 +275,7 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    /// Only flushes, because the trees need no compaction.
+    /// Flushes the engine. The in-memory trees need no compaction.
     fn compact(&self) -> Result<()> {
         self.flush()
     }
@@ -294,8 +295,8 @@ impl Engine for MemoryEngine {
         let middle = tree
             .at_byte(start + (end - start) / 2)
             .expect("a non-empty range must have a non-zero size");
-        // The first pair may make up more than half of the range. It cannot be the middle key, so
-        // use the next one.
+        // If the first pair makes up more than half of the range, the midpoint falls on the first
+        // key. The middle key must be greater than the first key, so use the second key.
         let middle =
             if middle.entry().key == first.entry().key { middle.next(tree) } else { Some(middle) };
         Ok(middle.map(|middle| middle.entry().key.clone()).filter(|key| range.contains(key)))

@@ -1,5 +1,5 @@
-//! Metered snapshots, which count the work done by a read. They enforce a fixed budget on short
-//! reads and let the caller cancel long ones.
+//! Metered snapshots count the work done by a read. They enforce a fixed budget on short reads and
+//! let the caller cancel long reads.
 
 use std::{
     fmt,
@@ -20,15 +20,17 @@ const GET: u64 = 4;
 /// Reading this many value bytes costs as much as one iterator step.
 const STEP_BYTES: u64 = 4 << 10;
 
-/// The memory overhead of each item in a response, which covers its slot in one or two vectors.
+/// The memory overhead charged for each item in a response. It accounts for the item's slots in the
+/// vectors that hold the response.
 const ITEM_OVERHEAD_BYTES: usize = 128;
 
 /// Limits the work that a read may do and the size of its response. The unit of work is one
 /// iterator step over a small pair, which takes about a quarter of a microsecond.
 pub struct Meter {
-    /// The remaining budget in steps. Only the thread that is running the read updates it.
+    /// The remaining budget in steps. Only the thread that runs the read updates this counter.
     remaining: AtomicU64,
-    /// Returns additional budget. `None` if the budget is fixed.
+    /// A callback that supplies a new budget, in steps, when the current budget runs out. It is
+    /// `None` for a meter with a fixed budget.
     refill: Option<Box<dyn Fn() -> u64 + Send + Sync>>,
     /// The size of the response so far.
     response_bytes: AtomicUsize,
@@ -40,8 +42,8 @@ impl Meter {
     /// [`Error::Interrupted`] if it exceeds the budget or would have to skip a long run of
     /// tombstones.
     ///
-    /// Whenever the response grows, `may_grow` is called with the new size and returns whether that
-    /// size is allowed.
+    /// Whenever the response grows, the meter calls `may_grow` with the new size in bytes. The read
+    /// is also interrupted if `may_grow` returns false.
     pub fn bounded(
         steps: u64,
         may_grow: impl Fn(usize) -> bool + Send + Sync + 'static,
@@ -51,9 +53,10 @@ impl Meter {
         Arc::new(Meter { remaining, refill: None, response_bytes, may_grow })
     }
 
-    /// Creates a meter for a long read. Whenever the budget runs out, `refill` is called and
-    /// returns a new budget in steps. If it returns 0, the read fails with [`Error::Interrupted`].
-    /// `may_grow` limits the response size as in [`bounded`](Meter::bounded).
+    /// Creates a meter for a long read. Whenever the budget runs out, the meter calls `refill` to
+    /// get a new budget in steps. If `refill` returns 0, the read fails with
+    /// [`Error::Interrupted`]. `may_grow` limits the response size as in
+    /// [`bounded`](Meter::bounded).
     pub fn refillable(
         refill: impl Fn() -> u64 + Send + Sync + 'static,
         may_grow: impl Fn(usize) -> bool + Send + Sync + 'static,
@@ -84,7 +87,7 @@ impl Meter {
 
 impl fmt::Debug for Meter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Meter").field("left", &self.remaining).finish_non_exhaustive()
+        f.debug_struct("Meter").field("remaining", &self.remaining).finish_non_exhaustive()
     }
 }
 

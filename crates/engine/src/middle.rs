@@ -4,7 +4,7 @@ use types::Bytes;
 
 use crate::{Iter, Result};
 
-/// Ranges up to this size are scanned to find their exact middle.
+/// For a range of up to this many bytes, engines find the exact middle key with a full scan.
 pub(crate) const EXACT_BYTES: u64 = 4 << 20;
 
 /// A contiguous part of a key range.
@@ -28,8 +28,8 @@ pub(crate) fn every_pair(iter: &mut dyn Iter) -> Result<Vec<Chunk>> {
     Ok(chunks)
 }
 
-/// Returns the last key of the chunk that contains the midpoint by size, or an empty key if there
-/// are no chunks. The chunks must be sorted by key.
+/// Returns the last key of the chunk that contains the midpoint of the total size. Returns an empty
+/// key if there are no chunks. The chunks must be sorted by key.
 pub(crate) fn middle_of(chunks: &[Chunk]) -> Bytes {
     let half = chunks.iter().map(|chunk| chunk.bytes).sum::<u64>() / 2;
     let mut sum = 0;
@@ -40,11 +40,12 @@ pub(crate) fn middle_of(chunks: &[Chunk]) -> Bytes {
     chunks.iter().find(covers).map(|chunk| chunk.last.clone()).unwrap_or_default()
 }
 
-/// Returns an existing key in the iterator's range that is closest to `guess` and greater than the
-/// first key. Returns `None` if the range has fewer than two keys.
+/// Resolves the estimated middle key `guess` to a nearby key that exists in the iterator's range.
+/// The result is always greater than the first key in the range. Returns `None` if the range has
+/// fewer than two keys.
 ///
-/// `guess` may be a deleted key with no live keys after it, and may be less than or equal to the
-/// first key.
+/// `guess` can be any key. For example, it may be a deleted key past the last live key, or it may
+/// sort at or before the first key.
 pub(crate) fn settle(iter: &mut dyn Iter, guess: &[u8]) -> Result<Option<Bytes>> {
     if !iter.seek_to_first()? {
         return Ok(None);

@@ -1,5 +1,5 @@
-//! Helpers for versioned keys, including the iterator-based lookup of the newest version. Every
-//! snapshot supports this lookup, and the row cache avoids it on a hit.
+//! Helpers for versioned keys, including the default lookup of a key's newest version. The lookup
+//! uses an iterator, so it works on any snapshot. A row cache hit skips the lookup.
 
 use types::{Bytes, KeyRange};
 
@@ -24,8 +24,8 @@ pub(crate) fn find(
     let mut versions = open(ColumnFamily::Write, &range)?;
     let mut is_valid = versions.seek_to_first()?;
     while is_valid {
-        // Skip longer keys that have `key` as a prefix. They can exist unless the caller uses a
-        // prefix-free key encoding.
+        // Skip entries of longer keys that have `key` as a prefix. Such keys can exist if the
+        // caller's key encoding is not prefix-free.
         if let Some((prefix, version)) = versions.key().split_last_chunk::<VERSION_BYTES>()
             && prefix == key
         {

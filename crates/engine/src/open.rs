@@ -68,30 +68,30 @@ pub struct Options {
     /// The capacity of the row cache, or 0 to disable it. Only the memory engine and the write
     /// buffer ([`write_buffer_bytes`](Options::write_buffer_bytes)) have a row cache.
     pub row_cache_bytes: u64,
-    /// The size at which a memtable is flushed. A column family may also have a few memtables
-    /// waiting to be flushed. fjall keeps the value that the database was created with.
+    /// The size at which a memtable is flushed. Each column family may also have a few full
+    /// memtables waiting to be flushed. fjall only applies this option when it creates the
+    /// database.
     pub memtable_bytes: u64,
     /// The memory limit for all memtables combined, excluding the batch being written. Writes stall
-    /// while it is exceeded. Only fjall enforces this limit.
+    /// while the limit is exceeded. Only fjall enforces this limit.
     pub memtables_bytes: u64,
-    /// The target size of the SSTs that a compaction writes. A compaction holds the whole SST in
-    /// memory. Only fjall uses this option, and it keeps the value that the database was created
-    /// with.
+    /// The target size of the SSTs that a compaction writes. A compaction holds its current output
+    /// SST in memory. Only fjall uses this option, and only when it creates the database.
     pub table_bytes: u64,
-    /// The amount of writes to buffer in memory before they are applied to the engine, or 0 to
+    /// The number of bytes to buffer in memory before writing them to the on-disk engine, or 0 to
     /// disable the write buffer. The buffer may use up to twice this much memory.
     ///
-    /// Only enable it if the caller can replay its writes, because a process crash then loses
-    /// unsynced writes just as a machine crash does.
+    /// With the write buffer enabled, even a process crash loses unsynced writes. Only enable the
+    /// buffer if the caller can replay its writes.
     pub write_buffer_bytes: u64,
     /// The number of flush and compaction threads, at least 1. fjall starts more threads, but runs
     /// at most this many compactions at once.
     pub worker_threads: usize,
-    /// Whether to compress SSTs with LZ4. This saves disk space but costs CPU time when reading an
-    /// uncached block. fjall keeps the value that the database was created with.
+    /// Whether to compress SSTs with LZ4. Compression saves disk space but costs CPU time when
+    /// reading an uncached block. fjall only applies this option when it creates the database.
     pub compression: bool,
-    /// The rate limit for flush and compaction writes, or 0 for no limit. These writes compete with
-    /// fsyncs for the disk. Only RocksDB enforces this limit.
+    /// The rate limit for flush and compaction I/O in bytes per second, or 0 for no limit.
+    /// Unthrottled background I/O slows down concurrent fsyncs. Only RocksDB enforces this limit.
     pub table_bytes_per_second: u64,
 }
 

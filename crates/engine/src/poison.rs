@@ -1,20 +1,21 @@
-//! Engine poisoning. After its first failure, an engine returns that failure from every call
-//! (contract point 4).
+//! Engine poisoning. After its first failure, an engine returns that failure from every call until
+//! it is reopened.
 
 use std::sync::{Arc, OnceLock};
 
 use crate::{Error, Result};
 
-/// Records an engine's first failure. It is never cleared, because the on-disk state is unknown
-/// after a failed write or sync. The kernel also drops the dirty pages after a failed `fsync`, so a
-/// retry would succeed without persisting them.
+/// Records an engine's first failure. The failure is never cleared, because the on-disk state is
+/// unknown after a failed write or sync. The kernel also drops the dirty pages after a failed
+/// `fsync`, so a retry would succeed without persisting the data.
 #[derive(Debug, Default)]
 pub struct Poison {
     cause: OnceLock<Arc<Error>>,
 }
 
 impl Poison {
-    /// Returns `Poisoned` if a failure has been recorded. Otherwise this costs one atomic load.
+    /// Returns `Poisoned` if a failure has been recorded. On a healthy engine, the check costs one
+    /// atomic load.
     pub fn check(&self) -> Result<()> {
         match self.cause.get() {
             None => Ok(()),
@@ -22,8 +23,9 @@ impl Poison {
         }
     }
 
-    /// Poisons the engine with `cause` and returns the error for the failed call to report. This is
-    /// `cause` itself, or `Poisoned` if the caller could mistake `cause` for a transient error.
+    /// Poisons the engine with `cause` and returns the error that the failed call should report.
+    /// The result is usually `cause` itself. `DiskFull` is wrapped in `Poisoned`, so that the
+    /// caller does not mistake it for a transient error.
     pub fn set(&self, cause: Error) -> Error {
         if matches!(cause, Error::Poisoned { .. }) {
             return cause;
@@ -32,8 +34,8 @@ impl Poison {
         // Keep the first cause, since later failures are usually a consequence of it.
         let _ = self.cause.set(shared.clone());
         match &*shared {
-            // A bare `DiskFull` means that nothing was written and the caller may retry. That does
-            // not hold here, because the disk filled up in the middle of a write.
+            // A bare `DiskFull` tells the caller that nothing was written and that it may retry.
+            // Here the disk filled up in the middle of a write, so retrying is not safe.
             Error::DiskFull { .. } => Error::Poisoned { cause: shared },
             cause => cause.clone(),
         }

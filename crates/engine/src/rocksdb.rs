@@ -1,23 +1,24 @@
-//! An engine backed by RocksDB, a C++ library, for heavy workloads.
+//! An engine for heavy workloads, backed by the C++ library RocksDB.
 //!
 //! Each directory holds one database, whose column families share one WAL. Each write is appended
-//! to the WAL and handed to the OS. [`Engine::sync`] fsyncs the WAL. Flushing a single column
-//! family does not violate contract point 2, because RocksDB first syncs the WAL that covers the
-//! memtable.
+//! to the WAL and handed to the OS. [`Engine::sync`] fsyncs the WAL. A crash preserves a prefix of
+//! the batches even if only one column family was flushed, because RocksDB syncs the WAL before it
+//! flushes a memtable.
 //!
 //! The database is opened with point-in-time recovery, which replays the WALs up to the first gap.
-//! Unsynced data may contain holes, which `wal.rs` makes visible to RocksDB. A WAL may also be
-//! missing its tail, which RocksDB detects from the next WAL's record of its predecessor. Any other
-//! corruption is an error. RocksDB flushes the recovered data to SSTs before the database is used,
-//! so fsync failures in an earlier process do not matter.
+//! Unsynced WAL data may contain holes. `wal.rs` truncates a WAL at its first hole, so that RocksDB
+//! notices the gap. A WAL may also be missing its tail. RocksDB detects this case itself, because
+//! each WAL records the size of the previous WAL. Any other corruption is an error. RocksDB flushes
+//! the recovered data to SSTs before the database is used, so fsync failures in an earlier process
+//! do not matter.
 //!
 //! A background error poisons the engine. The engine does not wait for RocksDB's automatic error
 //! recovery.
 //!
 //! Compactions leave disk space free for other writers (`space_limit.rs`).
 //!
-//! As with fjall, the engine takes one snapshot after each write and gives it to all readers until
-//! the next write. Taking a snapshot per read would contend on the DB mutex.
+//! As with fjall, the engine takes one snapshot after each write, and all readers share that
+//! snapshot until the next write. Taking a snapshot per read would contend on the DB mutex.
 
 mod iter;
 mod size;
@@ -51,8 +52,8 @@ use crate::{
     WriteBatch, compaction, load, poison::Poison, wal,
 };
 
-/// The limit on the total WAL size. Above it, RocksDB flushes the memtables that depend on the
-/// oldest WAL.
+/// The limit on the total WAL size. When the limit is exceeded, RocksDB flushes the memtables that
+/// depend on the oldest WAL.
 const WAL_BYTES_MAX: u64 = 512 << 20;
 
 /// The maximum number of open SST files. Other SSTs are reopened on demand.
@@ -67,8 +68,8 @@ const STAGED_SST_BYTES: u64 = 64 << 20;
 /// The refill period of the rate limiter. A short period keeps write bursts small.
 const REFILL_MICROS: i64 = 20_000;
 
-/// The rate limiter's fairness. When flushes and compactions compete, compactions go first in one
-/// of this many refills.
+/// The rate limiter's fairness setting. Flushes normally have priority over compactions, but
+/// compactions go first with a probability of `1 / FAIRNESS` at each refill.
 const FAIRNESS: i32 = 10;
 
 /// An [`Engine`] backed by RocksDB.
@@ -102,8 +103,8 @@ struct View(Arc<ViewInner>);
 struct ViewInner {
     /// Read options bound to `snapshot`.
     options: ReadOptions,
-    /// Borrows from `core` (see [`View::new`]). It must be declared before `core` so that it is
-    /// dropped first.
+    /// The RocksDB snapshot. It borrows from `core` (see [`View::new`]), so this field must be
+    /// declared before `core` in order to be dropped first.
     snapshot: RocksSnapshot<'static>,
     core: Arc<Core>,
 }
@@ -157,7 +158,7 @@ impl RocksEngine {
         Ok(paths)
     }
 
-    /// Publishes a snapshot of all writes so far. The caller must hold `writing`.
+    /// Publishes a snapshot of all writes so far. The caller must hold `write_lock`.
     fn publish(&self) {
         self.published.store(Arc::new(View::new(self.core.clone())));
     }
@@ -238,8 +239,8 @@ impl Engine for RocksEngine {
             let (start, end) = (None::<&[u8]>, None::<&[u8]>);
             core.database.compact_range_cf_opt(core.family(family), start, end, &options);
         }
-        // `compact_range_cf_opt` returns no errors. The listener reports them by poisoning the
-        // engine.
+        // `compact_range_cf_opt` does not return errors. If the compaction failed, the event
+        // listener has poisoned the engine.
         core.poison.check()
     }
 
@@ -434,8 +435,8 @@ fn database_options(options: &Options) -> RocksOptions {
     enable_incremental_sync(&mut out);
     if 0 < options.table_bytes_per_second {
         let rate = i64::try_from(options.table_bytes_per_second).unwrap_or(i64::MAX);
-        // Avoid RocksDB's auto-tuned rate limiter. After a long idle period it starts at a
-        // twentieth of the rate.
+        // Do not use RocksDB's auto-tuned rate limiter. After a long idle period, it allows only a
+        // twentieth of the configured rate.
         out.set_ratelimiter(rate, REFILL_MICROS, FAIRNESS);
     }
     out.set_skip_stats_update_on_db_open(true);
@@ -448,9 +449,9 @@ fn database_options(options: &Options) -> RocksOptions {
     out
 }
 
-/// Makes RocksDB write files back incrementally instead of all at once when they are complete. A
-/// concurrent fsync, especially of the Raft log, has to wait for all writes already queued on the
-/// disk.
+/// Makes RocksDB write each file to disk incrementally, instead of all at once when the file is
+/// complete. This keeps concurrent fsyncs fast, especially those of the Raft log, because an fsync
+/// has to wait for all writes already queued on the disk.
 fn enable_incremental_sync(out: &mut RocksOptions) {
     const STEP: u64 = 1 << 20;
     out.set_bytes_per_sync(STEP);
@@ -462,8 +463,8 @@ fn family_options(options: &Options, cache: &Cache) -> RocksOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_bloom_filter(10.0, false);
-    // Charge index and filter blocks to the block cache, so that its capacity bounds their memory
-    // use.
+    // Charge index and filter blocks to the block cache, so that the cache capacity bounds their
+    // memory use too.
     table.set_cache_index_and_filter_blocks(true);
     table.set_cache_index_and_filter_blocks_with_high_priority(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
@@ -474,8 +475,8 @@ fn family_options(options: &Options, cache: &Cache) -> RocksOptions {
     out.set_max_write_buffer_number(4);
     out.set_level_compaction_dynamic_level_bytes(true);
     if options.compression {
-        // Skip compression for the top two levels, which are compacted again soon. The lower levels
-        // hold most of the data.
+        // Do not compress the top two levels, because their data is soon compacted again. The lower
+        // levels hold most of the data.
         let mut levels = [DBCompressionType::Lz4; 7];
         levels[..2].fill(DBCompressionType::None);
         out.set_compression_per_level(&levels);

@@ -1,24 +1,25 @@
 //! A cache of recently read values in front of an engine.
 //!
-//! A point read in an LSM tree searches the memtable and one or two SSTs. It incurs about thirty
-//! CPU cache misses, which account for most of its three to six microseconds. A row cache hit costs
-//! one hash and a few misses.
+//! A point read in an LSM tree searches the memtable and one or two SSTs. It takes three to six
+//! microseconds, mostly because of about thirty CPU cache misses. A row cache hit costs one hash
+//! and a few CPU cache misses.
 //!
 //! The cache is set-associative. A key's hash selects a set, and each set has its own lock, a few
 //! rows and a byte budget. Within a set, rows are evicted with the CLOCK algorithm. This bounds
 //! memory without a global LRU list and keeps lock contention low.
 //!
 //! Batch sequence numbers keep the cache consistent with snapshots. A row is valid for every
-//! snapshot numbered `since` or higher. Before snapshot `n` is published, the writer of batch `n`
-//! updates the cached rows of its keys and records `n` in their sets. Older snapshots then see that
-//! `since` is too new and read from the engine. A value read from snapshot `p` is inserted only if
-//! no batch after `p` has touched the set.
+//! snapshot whose number is at least the row's `since` field. Before snapshot `n` is published, the
+//! writer of batch `n` updates the cached rows of the written keys and records `n` in each affected
+//! set. Older snapshots then ignore the updated rows and read from the engine. A value read from
+//! snapshot `p` is inserted only if no batch after `p` has touched the set.
 //!
 //! For [`ColumnFamily::Write`], the cache holds only the newest version of each key
-//! ([`Snapshot::newest`](crate::Snapshot::newest)). The row's key omits the version, which is
-//! stored at the start of the row's value. Once the [`ColumnFamily::Default`] value that the
-//! version refers to has been read, it is stored in the same row. A transactional read then touches
-//! one row instead of two. [`ColumnFamily::Meta`] is read only at startup and is not cached.
+//! ([`Snapshot::newest`](crate::Snapshot::newest)). The version is stored at the start of the row's
+//! value instead of in the row's key. A version may reference a value in [`ColumnFamily::Default`].
+//! Once that referenced value has been read, it is stored in the same row, so a transactional read
+//! touches one row instead of two. [`ColumnFamily::Meta`] is read only at startup and is not
+//! cached.
 
 use std::{
     borrow::Cow,
@@ -34,11 +35,12 @@ use crate::{ColumnFamily, Result, VERSION_BYTES};
 /// The byte budget of one set.
 const SET_BYTES: usize = 8 << 10;
 
-/// The maximum number of rows in one set. Their tags fill exactly one CPU cache line.
+/// The maximum number of rows in one set. At this size, the tags of a set fill exactly one CPU
+/// cache line.
 const WAYS: usize = 32;
 
-/// Larger rows are not cached. Copying dominates the cost of reading them, and each would evict
-/// many small rows.
+/// The maximum size of a cached row. Caching a larger row would gain little, because copying
+/// dominates its read cost, and would evict many small rows.
 const ROW_BYTES_MAX: usize = SET_BYTES / 4;
 
 /// The memory used by a row in addition to its key and value.
@@ -57,15 +59,16 @@ pub(crate) struct RowCache {
     sets: Box<[AlignedSet]>,
 }
 
-/// A set aligned to a pair of cache lines, which CPUs fetch together. This avoids false sharing
-/// between sets.
+/// A set aligned to two cache lines. CPUs fetch cache lines in pairs, so this alignment avoids
+/// false sharing between sets.
 #[derive(Default)]
 #[repr(align(128))]
 struct AlignedSet(Mutex<Set>);
 
 #[derive(Default)]
 struct Set {
-    /// The low 16 bits of each row's hash, which let a lookup skip most rows.
+    /// The low 16 bits of each row's key hash. A lookup compares these tags first, and so skips
+    /// most rows without loading them.
     tags: [u16; WAYS],
     rows: Vec<Row>,
     bytes: usize,
@@ -78,12 +81,13 @@ struct Set {
 /// The cached value of a key, or the fact that the key does not exist.
 struct Row {
     /// The column family, key and value, concatenated. For [`ColumnFamily::Write`], the version
-    /// follows the key, and the value that the version refers to may be appended at the end.
+    /// follows the key, and the referenced value from [`ColumnFamily::Default`] may be appended at
+    /// the end.
     data: Box<[u8]>,
     /// The sequence number of the oldest snapshot for which the row is valid.
     since: u64,
     key_len: u16,
-    /// The length of the referred value at the end of `data`, or `None` if that value is not
+    /// The length of the referenced value at the end of `data`, or `None` if that value is not
     /// cached.
     referred_len: Option<u16>,
     exists: bool,
@@ -112,8 +116,8 @@ impl RowCache {
     }
 
     /// Prefetches the rows of `keys` into the CPU cache. A lookup incurs three dependent cache
-    /// misses: the set, the row and the row's data. This performs each stage for all keys before
-    /// starting the next, so that the misses overlap.
+    /// misses: one for the set, one for the row and one for the row's data. This method prefetches
+    /// all sets first, then all rows, then all data, so that the misses of different keys overlap.
     pub(crate) fn prefetch(&self, family: ColumnFamily, keys: &[Cow<'_, [u8]>]) {
         let mut slots = Vec::with_capacity(keys.len());
         slots.extend(keys.iter().filter_map(|key| self.locate(family, key)));
@@ -218,8 +222,8 @@ impl RowCache {
         }
     }
 
-    /// Updates the cache for batch `number`, which set `key` to `value` or deleted it. Must be
-    /// called before snapshot `number` is published.
+    /// Updates the cache for a write of `key` in batch `number`. A `value` of `None` is a delete.
+    /// Must be called before snapshot `number` is published.
     pub(crate) fn write(
         &self,
         family: ColumnFamily,
@@ -245,7 +249,8 @@ impl RowCache {
             (Ordering::Greater, _) => {}
             (_, Some(value)) => set.put(tag, family, key, updated(Some([version, value]))),
             (_, None) if family != ColumnFamily::Write => set.put(tag, family, key, updated(None)),
-            // The newest version was deleted, and the next one is unknown.
+            // The newest version was deleted. The cache does not know which version is now the
+            // newest, so evict the row.
             (Ordering::Equal, None) => set.remove(i),
             // The deleted version did not exist.
             (Ordering::Less, None) => {}
@@ -369,8 +374,8 @@ impl Row {
         Some(Row { data, since, key_len, referred_len: None, exists, used: false })
     }
 
-    /// Returns a copy of the row with the referred value appended, or `None` if it would be too
-    /// large to cache.
+    /// Returns a copy of the row with the referenced value appended, or `None` if the copy would be
+    /// too large to cache.
     fn with_referred(&self, referred: &[u8]) -> Option<Row> {
         let known = self.data.len() - self.referred_len();
         let data = joined([&self.data[..known], referred])?;

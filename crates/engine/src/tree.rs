@@ -1,8 +1,8 @@
 //! A copy-on-write B+ tree, used as an ordered map with O(1) snapshots.
 //!
-//! Cloning a [`Tree`] copies one pointer. A write copies the nodes on the path from the root to the
-//! leaf only if another tree shares them, and otherwise updates them in place. Snapshots are
-//! therefore immutable, and writes take O(log n) time whether or not snapshots exist.
+//! Cloning a [`Tree`] copies one pointer. A write visits the nodes on the path from the root to the
+//! leaf. It copies a node that is shared with another tree, and updates an unshared node in place.
+//! Snapshots are therefore immutable, and writes take O(log n) time whether or not snapshots exist.
 //!
 //! Invariant: only the root may be empty, and the separator keys of an inner node partition the
 //! keys of its children.
@@ -25,11 +25,12 @@ use sorted::Sorted;
 
 use crate::batch::owned;
 
-/// The maximum number of entries in a leaf and of children in an inner node. It keeps nodes cheap
-/// to copy, while a million keys still fit in four levels.
+/// The maximum number of entries in a leaf and of children in an inner node. At this size, nodes
+/// are cheap to copy and a million keys still fit in four levels.
 const FANOUT: usize = 32;
 
-/// A node with fewer items than this is merged with a sibling, if both fit in one node.
+/// A node with fewer items than this is merged with a sibling, provided that their items fit in one
+/// node.
 const SPARSE: usize = FANOUT / 4;
 
 /// A value that can be stored in a tree.
@@ -57,8 +58,8 @@ impl<V: Value> Entry<V> {
     }
 }
 
-/// The entries of a leaf. They are reference-counted so that copying a leaf does not clone keys or
-/// values.
+/// The entries of a leaf. Entries are reference-counted so that copying a leaf does not clone keys
+/// or values.
 type Leaf<V> = Sorted<Arc<Entry<V>>>;
 
 #[derive(Clone, Debug)]
@@ -74,7 +75,7 @@ pub(crate) struct Tree<V> {
     bytes: u64,
 }
 
-/// The position of an entry, as a leaf and an index into it.
+/// The position of an entry, given as a leaf and the entry's index in that leaf.
 #[derive(Clone, Debug)]
 pub(crate) struct Position<V> {
     leaf: Arc<Node<V>>,
@@ -152,8 +153,8 @@ impl<V: Value> Tree<V> {
         }
     }
 
-    /// Returns the byte offsets of the start and end of `range`. Their difference is the size of
-    /// the range.
+    /// Returns the byte offsets at which `range` starts and ends, counting over all keys and values
+    /// in order. The difference between the offsets is the size of the range.
     pub(crate) fn span(&self, range: &KeyRange) -> (u64, u64) {
         let start = self.bytes_before(&range.start);
         let end = if range.end.is_empty() { self.bytes() } else { self.bytes_before(&range.end) };
@@ -286,7 +287,7 @@ impl<V: Value> Node<V> {
         Some(Right { bound, child: Child { bytes: node.bytes(), node: Arc::new(node) } })
     }
 
-    /// Appends the contents of the right sibling. `bound` is the separator key between the two
+    /// Appends the contents of the right sibling. `separator` is the separator key between the two
     /// nodes.
     fn append(&mut self, bound: Bytes, right: &Node<V>) {
         match (self, right) {
@@ -307,8 +308,8 @@ fn set<V: Value>(entry: &mut Arc<Entry<V>>, value: V) -> i64 {
     delta
 }
 
-/// Returns the index of the part that contains `offset`, given the sizes of the parts. Updates
-/// `offset` to be relative to that part.
+/// Finds the part that contains byte `offset`, given the sizes of consecutive parts. Returns the
+/// index of that part, and makes `offset` relative to the start of the part.
 fn skip(parts: impl Iterator<Item = u64>, offset: &mut u64) -> Option<usize> {
     for (i, part) in parts.enumerate() {
         if *offset < part {
@@ -379,8 +380,9 @@ fn merge<V: Value>(inner: &mut Inner<V>, i: usize) {
     left.bytes += right.child.bytes;
 }
 
-/// Returns the position of the first entry whose ordering relative to `key` does not satisfy
-/// `before`.
+/// Returns the position of the first entry that is not skipped. An entry is skipped if
+/// `should_skip(entry.key.cmp(key))` is true. `should_skip` must accept `Less` and reject
+/// `Greater`, so it only decides whether an entry equal to `key` is skipped.
 fn first_from<V: Value>(
     node: &Arc<Node<V>>,
     key: &[u8],
@@ -394,7 +396,7 @@ fn first_from<V: Value>(
             };
             (index < leaf.items().len()).then(|| Position { leaf: node.clone(), index })
         }
-        // At most two children are searched, because all keys in the second one are greater than
+        // At most two children are searched, because all keys in the second child are greater than
         // `key`.
         Node::Inner(inner) => inner.children()[inner.route(key)..]
             .iter()
@@ -402,7 +404,9 @@ fn first_from<V: Value>(
     }
 }
 
-/// Returns the position of the last entry whose ordering relative to `key` satisfies `within`.
+/// Returns the position of the last entry for which `is_match(entry.key.cmp(key))` is true.
+/// `is_match` must accept `Less` and reject `Greater`, so it only decides whether an entry equal to
+/// `key` matches.
 fn last_until<V: Value>(
     node: &Arc<Node<V>>,
     key: &[u8],

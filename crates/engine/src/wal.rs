@@ -2,18 +2,18 @@
 //!
 //! **A WAL is truncated at its first hole.** After a power failure, any subset of the unsynced
 //! pages may be on disk. RocksDB treats zeros in place of a record as preallocated space and skips
-//! them. If it then finds another record, it silently loses the batches in between. Nothing after a
-//! hole was acknowledged as durable, so this module truncates the WAL there, keeping one byte of
-//! the torn record. RocksDB treats that byte as an incomplete record, and point-in-time recovery
-//! then ignores everything after it, including later WALs.
+//! them. If RocksDB then finds another record, it silently loses the batches in between. Nothing
+//! after a hole was acknowledged as durable, so this module truncates the WAL at the hole, keeping
+//! one byte of the torn record. RocksDB treats that byte as an incomplete record, and point-in-time
+//! recovery then ignores all later data, including later WALs.
 //!
-//! **Other corruption is an error** if valid records follow it in the same WAL, or if a later WAL
-//! exists. Point-in-time recovery would drop those records even though they may have been
-//! acknowledged as durable. A corrupt record at the end of the newest WAL may be a torn write, and
-//! is truncated.
+//! **Other corruption is an error** if valid records follow the corrupt record in the same WAL, or
+//! if a later WAL exists. Point-in-time recovery would drop those records even though they may have
+//! been acknowledged as durable. A corrupt record at the end of the newest WAL may be a torn write,
+//! and is truncated.
 //!
-//! **An interrupted database creation is restarted.** If RocksDB is killed before it creates its
-//! first WAL, it would later reject the database as having lost its WAL.
+//! **An interrupted database creation is restarted.** If the process is killed before RocksDB
+//! creates the first WAL, RocksDB would later reject the database because the WAL is missing.
 //!
 //! Unlike with fjall, the recovered data does not need to be synced again. RocksDB flushes it to
 //! SSTs and writes a new manifest while opening the database.
@@ -140,7 +140,8 @@ fn scan(wal: &Path) -> io::Result<WalState> {
     }
 }
 
-/// The state of a physical record, which is the fragment of a batch stored in one block.
+/// The state of a physical record. A physical record is the fragment of a batch that is stored in
+/// one block.
 #[derive(Debug, PartialEq)]
 enum Record {
     Valid,
@@ -167,8 +168,8 @@ fn read(block: &[u8], at: usize) -> Option<(Record, usize)> {
 }
 
 /// Returns true if any sector that the record overlaps is all zeros, ignoring bytes before the
-/// record. Such a sector was not written to disk after the record was appended. A sector of user
-/// data that is all zeros also counts as a hole.
+/// record. An all-zero sector indicates that this part of the record never reached the disk. User
+/// data that fills a whole sector with zeros looks the same, and also counts as a hole.
 fn has_hole(block: &[u8], at: usize, end: usize) -> bool {
     let mut from = at;
     while from < end {
@@ -260,8 +261,8 @@ mod tests {
     #[test]
     fn stale_page_is_detected_as_hole() {
         let (bytes, starts) = wal(&BATCHES);
-        // Simulate a page that was last written back before this batch was appended, while later
-        // pages are up to date.
+        // Simulate a stale page: its on-disk copy predates this batch, while the following pages
+        // are up to date.
         for start in &starts[1..4] {
             let mut holed = bytes.clone();
             holed[*start..start.next_multiple_of(4096)].fill(0);

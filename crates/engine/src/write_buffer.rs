@@ -1,16 +1,16 @@
 //! An in-memory write buffer in front of an on-disk engine.
 //!
-//! A store can replay everything since the last sync from its Raft log, so it does not need each
-//! write to go through the engine's WAL. Writes therefore go to in-memory trees (`tree.rs`). Once a
-//! few MiB have accumulated, the buffer is drained: its net changes are written to the backing
-//! engine as one sorted batch with each key at most once. This is cheaper than appending each write
-//! to the WAL and inserting it into the memtable. It also keeps overwritten and short-lived keys
-//! out of the SSTs.
+//! A store can replay everything since the last sync from its Raft log, so individual writes do not
+//! have to go through the engine's WAL. Writes therefore go to in-memory trees (`tree.rs`). Once a
+//! few MiB have accumulated, the buffer is drained. A drain writes the net changes to the backing
+//! engine as one sorted batch that contains each key at most once. Draining is cheaper than
+//! appending each write to the WAL and inserting it into the memtable. It also keeps overwritten
+//! and short-lived keys out of the SSTs.
 //!
-//! New writes go to a [`Layer`] on top of a snapshot of the backing engine. While a layer is being
-//! drained, a new layer on top of it takes the writes. Each drain is one atomic batch, so a crash
-//! preserves a prefix of all writes (contract point 2). Unlike with an unbuffered engine, a process
-//! crash also loses unsynced writes.
+//! New writes go to a [`Layer`] on top of a snapshot of the backing engine. While that layer is
+//! being drained, writes go to a second layer on top of the first. Each drain is one atomic batch,
+//! so a crash preserves a prefix of all writes, as the engine contract requires. Unlike with an
+//! unbuffered engine, a process crash also loses unsynced writes.
 //!
 //! When writes stop, everything is flushed to SSTs to release the memory.
 
@@ -68,17 +68,19 @@ const IDLE_FLUSH_BYTES_MIN: usize = 1 << 20;
 /// within this time.
 const READER_WAIT_MS: u32 = 50;
 
-/// After a snapshot is requested, this many writes publish a new snapshot eagerly. Later writes
-/// leave publishing to the next reader, because an unshared tree can be updated in place.
+/// The number of writes that publish a new snapshot eagerly after a reader has requested a
+/// snapshot. Later writes do not publish, and the next reader does so instead. This speeds up
+/// write-only workloads, because trees that no snapshot shares can be updated in place.
 const EAGER_PUBLISH_WRITES: u32 = 64;
 
-/// A batch with more operations than this first publishes all earlier writes, so that readers do
-/// not block while it is applied.
+/// The operation count above which a batch counts as large. Before applying a large batch, the
+/// writer publishes a snapshot of all earlier writes. Readers can then use that snapshot instead of
+/// waiting for the writer lock while the batch is applied.
 const LARGE_BATCH_OPS: usize = 1_000;
 
-/// A batch larger than both this and the buffer's capacity is drained before the write returns.
-/// Draining holds three copies of it in memory, which leaves a small store no memory for another
-/// such batch.
+/// The size threshold for write-through. If a batch exceeds both this size and the buffer's
+/// capacity, the write drains the buffer before it returns. A drain holds three copies of the batch
+/// in memory, so a small store could not afford to buffer a second batch of that size meanwhile.
 const WRITE_THROUGH_BYTES: usize = 16 << 20;
 
 /// An [`Engine`] that buffers writes in memory before applying them to a backing engine.
@@ -116,8 +118,8 @@ struct Writer {
     drained: Option<Families<Change>>,
     /// Incremented whenever a drain or bulk load changes the data beneath the newest layer.
     generation: u64,
-    /// The size of all writes to the newest layer. Overwritten values count too, because they are
-    /// replayed after a crash.
+    /// The size of all writes to the newest layer. The size includes overwritten values, because
+    /// those writes must also be replayed after a crash.
     bytes: usize,
     /// The size of all writes since the last flush to SSTs, counted like `bytes`.
     unflushed: usize,
@@ -211,9 +213,9 @@ impl Core {
         self.lock_keys.lock().expect("drain lock poisoned")
     }
 
-    /// Runs the drain thread. It drains the buffer when it reaches the limit, and flushes
-    /// everything when writes stop. An error ends the thread, and the poisoned backing engine
-    /// reports it on every later call.
+    /// Runs the drain thread. The thread drains the buffer when the buffer reaches its limit, and
+    /// flushes everything when writes stop. An error ends the thread. The error is not lost,
+    /// because the poisoned backing engine returns it from every later call.
     fn drain_when_due(&self) -> Result<()> {
         let mut writer = self.writer();
         while !writer.is_closed {
@@ -225,8 +227,8 @@ impl Core {
                 writer = self.condvar.wait(writer).expect("writer lock poisoned");
             } else {
                 let number = writer.number;
-                // The condvar is shared with other events, so keep waiting until a write or
-                // shutdown.
+                // The condvar is also notified for other events. Keep waiting until a write
+                // arrives, the buffer is closed or the timeout expires.
                 let is_idle = |writer: &mut Writer| writer.number == number && !writer.is_closed;
                 let waited = self.condvar.wait_timeout_while(writer, IDLE_FLUSH_DELAY, is_idle);
                 let (guard, waited) = waited.expect("writer lock poisoned");
@@ -248,9 +250,9 @@ impl Core {
 
     /// Frees a drained layer, after waiting briefly for readers to release it.
     ///
-    /// The last holder of a layer pays for freeing it, which takes as long as a few hundred point
-    /// reads. Waiting spares short reads that cost. Long reads run on threads where the cost does
-    /// not matter.
+    /// The thread that drops the last reference to a layer has to free it, and freeing takes as
+    /// long as a few hundred point reads. Waiting here keeps that latency out of short reads. Long
+    /// reads may outlast the wait, but they run on threads where the latency does not matter.
     fn free(&self, drained: Families<Change>) {
         let mut writer = self.writer();
         for _ in 0..READER_WAIT_MS {
@@ -317,8 +319,8 @@ impl Core {
         capacity == 0 || needed + limits::DISK_LAST_RESERVE_BYTES / 2 <= available
     }
 
-    /// Returns true if the buffer is at capacity. The capacity is twice the limit, and a layer
-    /// being drained counts as half of it.
+    /// Returns true if the buffer is at capacity. The capacity is twice the drain limit. A layer
+    /// that is being drained counts as half of the capacity.
     fn is_full(&self, writer: &Writer) -> bool {
         let capacity = if writer.drained.is_some() { self.limit } else { 2 * self.limit };
         capacity <= writer.bytes
@@ -401,9 +403,9 @@ impl Core {
         Ok(())
     }
 
-    /// For each lock that `batch` puts, checks whether the key exists beneath the newest layer.
-    /// Also returns the generation for which the results are valid. The lookups do not hold the
-    /// writer lock.
+    /// Checks, for each lock put in `batch`, whether the key exists in the base of the newest
+    /// layer. Returns the generation for which the results are valid, and one flag per put. The
+    /// lookups run without the writer lock.
     fn find_locks_in_base(&self, batch: &WriteBatch) -> Result<(u64, Vec<bool>)> {
         let puts = batch.ops().iter().filter_map(|op| match op {
             Op::Put(LOCK_CF, key, _) => Some(key),
@@ -431,8 +433,8 @@ impl Core {
         })
     }
 
-    /// Replaces the backing snapshot, which releases the memtables and SSTs that the old one
-    /// pinned.
+    /// Replaces the backing snapshot, in order to release the memtables and SSTs that the old
+    /// snapshot pinned.
     fn refresh(&self) -> Result<()> {
         self.reload_backing(|_| ())
     }
@@ -440,8 +442,8 @@ impl Core {
     /// Takes a new snapshot of the backing engine, calls `update` on the writer state and publishes
     /// the result.
     fn reload_backing(&self, update: impl FnOnce(&mut Writer)) -> Result<()> {
-        // Exclude concurrent drains, which could otherwise install a snapshot that predates this
-        // one.
+        // Hold the lock to exclude concurrent drains. A drain could overwrite the new snapshot with
+        // an older snapshot.
         let mut lock_keys = self.lock_keys();
         let backing = BackingSnapshot::of(&*self.engine)?;
         *lock_keys = backing.lock_keys();
@@ -555,7 +557,7 @@ impl Engine for WriteBuffer {
     fn reclaim_space(&self) {
         self.core.engine.reclaim_space();
         // The backing snapshot pins SSTs that compactions have made obsolete. Schedule an idle
-        // flush, which replaces that snapshot.
+        // flush to replace that snapshot.
         let mut writer = self.core.writer();
         if writer.unflushed < IDLE_FLUSH_BYTES_MIN {
             writer.unflushed = IDLE_FLUSH_BYTES_MIN;
@@ -591,8 +593,8 @@ impl fmt::Debug for WriteBuffer {
 impl Snapshot for View {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         if family == LOCK_CF {
-            // Bypass the row cache. Locks are few and the key usually has none, which the layers
-            // can tell quickly.
+            // Bypass the row cache for locks. Most keys are not locked, and the in-memory layers
+            // and the lock key index can confirm that quickly.
             return self.layer.get(family, key);
         }
         if let Some(known) = self.rows.get(family, key, self.number) {

@@ -20,7 +20,8 @@ use runtime::testing::FailingDisk;
 
 runtime::intercept_disk_io!();
 
-/// A failure is injected at every `STEP`-th fsync, each in a separate run.
+/// The stride between injected failures. Each run fails one fsync, and the next run fails the fsync
+/// `STEP` calls later.
 const STEP: usize = 3;
 
 fn open(kind: Kind, dir: &Path) -> Result<Arc<dyn Engine>> {
@@ -28,11 +29,11 @@ fn open(kind: Kind, dir: &Path) -> Result<Arc<dyn Engine>> {
 }
 
 /// Runs `work` with an fsync failure injected after `successes` successful fsyncs, then kills the
-/// simulated process. Checks recovery from a power failure both immediately and after a restart.
-/// Returns whether the injected failure was reached.
+/// simulated process. Checks recovery from an immediate power failure, and from a power failure
+/// after a restart. Returns true if the injected failure occurred.
 ///
-/// `work` must update its second argument to the number of durable batches as soon as the engine
-/// acknowledges them.
+/// Whenever the engine acknowledges batches as durable, `work` must store the total number of
+/// durable batches in its second argument.
 fn run_with_fsync_failure(
     kind: Kind,
     successes: u64,
@@ -50,7 +51,7 @@ fn run_with_fsync_failure(
     disk.fail_sync(successes);
     let first = open(kind, &dir);
     if let Ok(engine) = &first {
-        // An error is expected. The engine acknowledges nothing after it.
+        // Ignore the injected error. The workload stops there, so `durable` keeps its last value.
         drop(work(&**engine, &mut durable));
     }
     let has_failed = disk.has_failed();
@@ -108,7 +109,7 @@ fn check_fsync_failures(kind: Kind) {
         failed += 1;
     }
     println!("injected {failed} fsync failures into {kind}");
-    assert!(10 < failed, "{failed}");
+    assert!(10 < failed, "only {failed} fsync failures were injected");
     assert_eq!(losses, 0);
 }
 

@@ -12,7 +12,7 @@ use super::{Subject, get, keys, pairs, put};
 use crate::{ColumnFamily, Engine, Error, KEY_BYTES_MAX, WriteBatch};
 
 /// Checks that one batch can write the same key to every column family, and that an older snapshot
-/// sees none of it.
+/// sees none of these writes.
 pub fn batch_spans_column_families(subject: &dyn Subject) {
     let engine = subject.open();
     let before = engine.snapshot().unwrap();
@@ -189,8 +189,8 @@ pub fn snapshots_are_immutable(subject: &dyn Subject) {
     assert!(pairs(&*engine.snapshot().unwrap(), ColumnFamily::Default).is_empty());
 }
 
-/// Checks that concurrent changes do not affect an iterator in mid-scan, even after its snapshot
-/// handle is dropped.
+/// Checks that concurrent changes do not affect an iterator in mid-scan, even after the snapshot
+/// handle has been dropped.
 pub fn iterators_ignore_later_writes(subject: &dyn Subject) {
     let engine = subject.open();
     for i in 0..100_u8 {
@@ -289,7 +289,7 @@ pub fn concurrent_readers_see_atomic_batches(subject: &dyn Subject) {
 
 /// Checks that a full compaction removes overwritten values from the SSTs and keeps the live ones.
 pub fn compaction_removes_overwritten_values(subject: &dyn Subject) {
-    // Create too few SSTs to trigger an automatic compaction in most configurations.
+    // Use few rounds, so that most configurations do not trigger an automatic compaction.
     const ROUNDS: usize = 3;
     const KEYS: u8 = 100;
     const VALUE_BYTES: usize = 4096;

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 const F: ColumnFamily = ColumnFamily::Write;
 
-/// Opens an engine with `keys` in [`F`], half of them flushed to SSTs. The adjacent column families
-/// hold an unrelated key.
+/// Opens an engine with `keys` in [`CF`], half of them flushed to SSTs. The adjacent column
+/// families hold an unrelated key.
 fn with_keys(subject: &dyn Subject, keys: &[&str]) -> Arc<dyn Engine> {
     let engine = subject.open();
     for (i, key) in keys.iter().enumerate() {
@@ -37,16 +37,16 @@ fn cursor(engine: &dyn Engine, start: &'static str, end: &'static str) -> Box<dy
 }
 
 /// Returns the key that a move landed on, or "-" if the iterator is invalid.
-fn at(iter: &dyn Iter, moved: bool) -> String {
+fn position_of(iter: &dyn Iter, moved: bool) -> String {
     assert_eq!(moved, iter.valid());
     if moved { String::from_utf8(pair(iter).0).unwrap() } else { "-".to_owned() }
 }
 
-/// Calls `iter.$verb(..)` and returns the resulting position as a string (see [`at`]).
+/// Calls `iter.$verb(..)` and returns the resulting position as a string (see [`position_of`]).
 macro_rules! go {
     ($iter:ident . $verb:ident ( $($key:expr)? )) => {{
         let moved = $iter.$verb($($key.as_bytes())?).unwrap();
-        at(&*$iter, moved)
+        position_of(&*$iter, moved)
     }};
 }
 
@@ -91,7 +91,7 @@ pub fn iterator_respects_range_bounds(subject: &dyn Subject) {
         let mut out = String::new();
         let mut more = iter.seek_to_first().unwrap();
         while more {
-            out.push_str(&at(&*iter, true));
+            out.push_str(&position_of(&*iter, true));
             more = iter.next().unwrap();
         }
         assert_eq!(out, expected, "{start}..{end}");
@@ -99,7 +99,7 @@ pub fn iterator_respects_range_bounds(subject: &dyn Subject) {
         while more {
             assert_eq!(
                 out.pop().map(String::from),
-                Some(at(&*iter, true)),
+                Some(position_of(&*iter, true)),
                 "{start}..{end} backward"
             );
             more = iter.prev().unwrap();
@@ -248,8 +248,8 @@ pub fn random_iterator_moves_match_model(subject: &dyn Subject) {
     }
 }
 
-/// Checks that a bounded iterator skips a short run of tombstones. For a long run, it must either
-/// skip all of them or return `Interrupted`.
+/// Checks that a bounded iterator skips a short run of tombstones. For a long run, the iterator
+/// must either skip the whole run or return `Interrupted`.
 pub fn bounded_iterator_skips_tombstones_or_fails(subject: &dyn Subject) {
     for (removed, may_stop) in [(100_u32, false), (5000, true)] {
         let engine = subject.open();

@@ -14,7 +14,7 @@ use crate::{ColumnFamily, Engine, Error, Result, Snapshot, WriteBatch};
 /// A function that opens the engine under test in a directory.
 pub type Open = dyn Fn(&Path) -> Result<Arc<dyn Engine>>;
 
-/// Writes batch `number`, which has three keys in each column family.
+/// Writes the test batch with the given `number`. The batch puts three keys in each column family.
 pub fn write_numbered(engine: &dyn Engine, number: u32) -> Result<()> {
     let mut batch = WriteBatch::new();
     for family in ColumnFamily::ALL {
@@ -29,8 +29,8 @@ pub fn write_numbered(engine: &dyn Engine, number: u32) -> Result<()> {
     engine.write(batch)
 }
 
-/// Returns how many [`write_numbered`] batches the engine holds. Panics unless they are complete
-/// and form a prefix of the sequence.
+/// Returns how many [`write_numbered`] batches the engine holds. Panics unless the batches are
+/// complete and numbered consecutively from 0.
 pub fn count_numbered(engine: &dyn Engine) -> Result<u32> {
     let snapshot = engine.snapshot()?;
     let count = pairs_of(&*snapshot, ColumnFamily::Default)?.len() / 3;

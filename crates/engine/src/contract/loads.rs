@@ -12,9 +12,9 @@ fn pair(number: u32) -> (Bytes, Bytes) {
     (format!("m{number:06}").into(), value.into())
 }
 
-/// Checks bulk loads that are empty, small and large enough for SST ingestion. The target range
-/// previously held a key and has neighbours on both sides. Loaded pairs must be invisible to older
-/// snapshots, must be deletable and must survive a restart.
+/// Checks an empty bulk load, a small load, and a load that is large enough for SST ingestion. The
+/// target range previously held a key and has neighbours on both sides. Loaded pairs must be
+/// invisible to older snapshots, must be deletable and must survive a restart.
 pub fn loaded_pairs_are_visible_and_persistent(subject: &dyn Subject) {
     let neighbours = [(b"a".to_vec(), b"1".to_vec()), (b"z".to_vec(), b"2".to_vec())];
     for count in [0, 10, 3000] {
@@ -38,7 +38,7 @@ pub fn loaded_pairs_are_visible_and_persistent(subject: &dyn Subject) {
             expected.extend(neighbours.clone());
             expected.sort();
             let snapshot = engine.snapshot().unwrap();
-            assert!(pairs(&*snapshot, ColumnFamily::Default) == expected, "{count} pairs");
+            assert!(pairs(&*snapshot, ColumnFamily::Default) == expected, "wrong contents after loading {count} pairs");
             assert_eq!(pairs(&*snapshot, ColumnFamily::Lock), neighbours);
             let (key, value) = pair(count / 2);
             let exists = count != 0 && removed.is_none();

@@ -4,8 +4,8 @@
 //! generates the `#[test]` functions for one engine, and `tests/it/contract.rs` invokes it for
 //! every engine. Tests that need real files, such as process kills and corruption, are in [`disk`].
 //!
-//! The reference model is one `BTreeMap` per column family. Randomized tests use fixed seeds, which
-//! failure messages include.
+//! The reference model is one `BTreeMap` per column family. Randomized tests use fixed seeds, and
+//! failure messages include the seed.
 #![allow(clippy::unwrap_used, reason = "this is test code, although it is part of the library")]
 
 pub mod basics;

@@ -11,8 +11,8 @@ use crate::{ColumnFamily, Engine, Snapshot, WriteBatch};
 type Model = [BTreeMap<Vec<u8>, Vec<u8>>; 4];
 
 /// Runs thousands of random writes, interleaved with range deletions, flushes, compactions and
-/// restarts. Fresh snapshots are compared with the model. Older snapshots are compared with a copy
-/// of the model from when they were taken.
+/// restarts. Fresh snapshots are compared with the model. Each older snapshot is compared with a
+/// copy of the model that was saved when the snapshot was taken.
 pub fn random_operations_match_model(subject: &dyn Subject) {
     for seed in 0..2 {
         let mut rng = Rng::new(seed);
@@ -106,7 +106,7 @@ fn compare(snapshot: &dyn Snapshot, model: &Model, rng: &mut Rng, when: &str) {
         assert!(!more, "{when}: {family:?} backward");
         for _ in 0..20 {
             let key = random_key(rng);
-            // Read twice, because the first read may fill a cache that serves the second.
+            // Read twice, because the first read may fill a cache that serves the second read.
             for _ in 0..2 {
                 let found = snapshot.get(family, &key).unwrap();
                 assert_eq!(

@@ -8,7 +8,7 @@ use crate::{ColumnFamily, Engine, WriteBatch};
 use std::sync::Arc;
 
 /// Checks that a range deletion includes its start key, excludes its end key and leaves other
-/// column families alone. It must also be idempotent and must not hide later writes.
+/// column families unchanged. The deletion must also be idempotent and must not hide later writes.
 pub fn delete_range_keeps_other_keys(subject: &dyn Subject) {
     for flushed in [false, true] {
         let engine = subject.open();
@@ -75,8 +75,8 @@ pub fn delete_range_handles_large_ranges(subject: &dyn Subject) {
     check(&*engine);
 }
 
-/// The number of pairs that [`filled`] writes. It is large enough that engines estimate the middle
-/// key instead of scanning.
+/// The number of pairs that [`open_filled`] writes. With this much data, engines estimate the
+/// middle key instead of scanning.
 const PAIRS: u32 = 6000;
 
 /// Opens an engine with [`PAIRS`] pairs of about 1 KiB each, spread over three SSTs and the
@@ -99,8 +99,8 @@ fn filled(subject: &dyn Subject) -> Arc<dyn Engine> {
     engine
 }
 
-/// Checks that size estimates are within a third of the true size for data in SSTs. Data in memory
-/// may add an error of up to its own size. Empty ranges must have a size close to zero.
+/// Checks that size estimates are within a third of the true size for data in SSTs. Unflushed data
+/// may skew an estimate by up to its own size. Empty ranges must have a size close to zero.
 pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
     let engine = filled(subject);
     let size = |start: &str, end: &str| {
@@ -117,8 +117,8 @@ pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
         {
             let (found, actual) = (size(start, end), pairs * 1010.0);
             let low = actual * (0.67 - pair_in_memory);
-            // Range boundaries are resolved through SST indexes, which have a granularity of up to
-            // 256 KiB.
+            // Allow some absolute error too. Engines resolve range boundaries through SST indexes,
+            // at a granularity of up to 256 KiB.
             assert!(
                 low - 800e3 <= found && found <= actual * 1.33 + 800e3,
                 "{start}..{end}: estimated {found}, actual {actual}"
@@ -135,8 +135,8 @@ pub fn approximate_size_is_within_tolerance(subject: &dyn Subject) {
     assert_eq!(engine.approximate_size(ColumnFamily::Lock, &KeyRange::all()).unwrap(), 0);
 }
 
-/// Checks the middle key of small ranges. A range with fewer than two keys has none, and the first
-/// key is never chosen.
+/// Checks the middle key of small ranges. A range with fewer than two keys has no middle key, and
+/// the first key is never chosen.
 pub fn middle_key_is_strictly_inside_range(subject: &dyn Subject) {
     for flushed in [false, true] {
         let engine = subject.open();
@@ -166,8 +166,8 @@ pub fn middle_key_is_strictly_inside_range(subject: &dyn Subject) {
     }
 }
 
-/// Checks that the middle key of a large range has one to two thirds of the bytes before it. Covers
-/// full and partial ranges, before and after a flush.
+/// Checks that between one third and two thirds of a large range's bytes precede its middle key.
+/// Covers full and partial ranges, before and after a flush.
 pub fn middle_key_splits_range_evenly(subject: &dyn Subject) {
     let engine = filled(subject);
     let number = |key: &[u8]| std::str::from_utf8(&key[4..]).unwrap().parse::<f64>().unwrap();

@@ -7,12 +7,13 @@ use runtime::Rng;
 use super::{Subject, put};
 use crate::{ColumnFamily, Snapshot, WriteBatch, versioned};
 
-/// Maps each key and version to a value version and a value. The write record holds only the value
-/// version.
+/// The expected contents, as `key -> version -> (value version, value)`. In the engine, the record
+/// in the write column family holds only the value version.
 type Model = BTreeMap<u8, BTreeMap<u64, (u64, Vec<u8>)>>;
 
 /// Randomly adds and deletes versions of a few keys, along with their values. Every snapshot must
-/// return the version that was newest when it was taken, even if it is read late or repeatedly.
+/// return the version that was newest when the snapshot was taken, even after later writes and on
+/// repeated reads.
 pub fn newest_version_resolves_to_its_value(subject: &dyn Subject) {
     let mut rng = Rng::new(1);
     let engine = subject.open();

@@ -1,8 +1,8 @@
 //! An iterator over one column family of a fjall snapshot.
 //!
-//! fjall's iterators cannot seek, so a seek opens a new one. They are double-ended, but an item
-//! consumed from one end is not visible from the other. A change of direction therefore opens a new
-//! one too.
+//! fjall's iterators cannot seek, so a seek opens a new fjall iterator. fjall's iterators are
+//! double-ended, but an item consumed from one end is not visible from the other. A change of
+//! direction therefore also opens a new iterator.
 
 use std::ops::Bound;
 
@@ -18,8 +18,8 @@ use crate::{ColumnFamily, Error, Iter, KEY_BYTES_MAX, Result};
 
 use std::sync::Arc;
 
-/// A forward seek tries up to this many steps before it opens a new fjall iterator. Opening one
-/// costs about the same as this many steps.
+/// A forward seek steps the current iterator up to this many times before it opens a new fjall
+/// iterator. Opening an iterator costs about as much as this many steps.
 const SEEK_STEPS_MAX: usize = 8;
 
 /// An [`Iter`] over a fjall snapshot.
@@ -28,8 +28,8 @@ pub(super) struct FjallIter {
     core: Arc<Core>,
     family: ColumnFamily,
     range: KeyRange,
-    /// The underlying fjall iterator and its direction. It yields the pairs that follow the current
-    /// one in that direction.
+    /// The underlying fjall iterator and its direction. The iterator yields the pairs that follow
+    /// the current pair in that direction.
     source: Option<(Direction, Pairs)>,
     current: Option<(Slice, Slice)>,
     /// The number of steps until the next check for a tombstone run. `None` unless the iterator is
@@ -65,8 +65,9 @@ impl FjallIter {
         FjallIter { steps_until_check: Some(0), ..self }
     }
 
-    /// Counts a step away from `key`, and periodically checks the range ahead. Returns
-    /// `Interrupted` if a long run of tombstones may follow.
+    /// Checks for tombstones in the range beyond `key`, once every [`CHECK_STEPS`] steps. Returns
+    /// `Interrupted` if a long run of tombstones may follow. Does nothing unless the iterator is
+    /// bounded.
     fn check_tombstones(&mut self, direction: Direction, key: Option<Bytes>) -> Result<()> {
         let Some(steps_until_check) = &mut self.steps_until_check else { return Ok(()) };
         if 0 < *steps_until_check {
@@ -221,8 +222,8 @@ impl Iter for FjallIter {
 }
 
 /// Returns the lower bound for keys at or after `key`. fjall panics on oversized keys, so an
-/// oversized `key` is truncated to the maximum length and the bound is made exclusive. That selects
-/// the same stored keys.
+/// oversized `key` is truncated to the maximum length and the bound is made exclusive. The adjusted
+/// bound selects the same stored keys.
 fn at_or_after(key: &[u8]) -> Bound<Bytes> {
     match key {
         [] => Bound::Unbounded,

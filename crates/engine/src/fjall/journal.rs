@@ -1,19 +1,19 @@
 //! Validates and repairs fjall's journals (its WAL files) before fjall opens them.
 //!
 //! **Recovered data is rewritten.** After a failed fsync, the kernel keeps the pages in the page
-//! cache but marks them clean. A restarted process can read them, but its own fsyncs do not write
-//! them. The next power failure would then lose data that has since been acknowledged. Startup
-//! therefore rewrites the journal contents and fsyncs them. The rewrite is in place, so it also
-//! works on a full disk. It costs as much as copying the two newest journals, each at most about 64
-//! MiB.
+//! cache but marks them clean. A restarted process can read these pages, but its fsyncs do not
+//! write them to disk. The next power failure would then lose data that has since been
+//! acknowledged. Startup therefore rewrites the journal contents and fsyncs them. The rewrite is in
+//! place, so it also works on a full disk. It costs as much as copying the two newest journals,
+//! each at most about 64 MiB.
 //!
 //! **A torn tail is truncated.** After a power failure, any subset of the unsynced pages may be on
 //! disk. fjall drops a batch that ends early or has a hole in place of a record. But if the hole is
 //! inside a large value and the end of the batch is present, fjall sees a checksum mismatch and
-//! fails to open. Neither that batch nor any later one was acknowledged as durable. The journal is
-//! therefore truncated before a batch that has a hole, or before a corrupt batch that no valid
-//! batch follows. If a valid batch does follow, the corruption is not a torn write, and fjall
-//! reports it.
+//! fails to open. Neither that batch nor any later batch was acknowledged as durable. The journal
+//! is therefore truncated before a batch that has a hole. It is also truncated before a corrupt
+//! batch if no valid batch follows. If a valid batch does follow, the corruption is not a torn
+//! write, and fjall reports the error.
 //!
 //! The format is that of fjall 3, with little-endian integers. The file is preallocated, so zeros
 //! follow the last batch. Each batch is a header, a sequence of items and a trailer. An item either
@@ -42,8 +42,8 @@ use crate::{Error, Result};
 const END_MAGIC: [u8; 4] = *b"FJL\x03";
 
 /// The number of recent journals whose data may exist only in the page cache after a failed fsync.
-/// It is two because a fjall thread starts a new journal after its own fsync of the old one
-/// succeeds, even if another thread's fsync has just failed.
+/// Two journals can be affected, because one fjall thread can start a new journal right after
+/// another thread has failed to fsync the old journal.
 const JOURNALS_TO_REWRITE: usize = 2;
 
 /// The size of a disk sector, the unit of atomic writes. An unsynced page may have only some of its
@@ -74,7 +74,8 @@ struct Contents {
     is_torn: bool,
 }
 
-/// Rewrites and fsyncs the newest journals in `dir`, and truncates a torn tail of the last one.
+/// Rewrites and fsyncs the newest journals in `dir`. If the last journal has a torn tail, truncates
+/// it.
 pub(super) fn make_durable(dir: &Path) -> Result<()> {
     let journals = journals(dir).map_err(io_error("WAL listing", dir))?;
     for (age, (_, path)) in journals.iter().rev().take(JOURNALS_TO_REWRITE).enumerate() {
@@ -82,12 +83,12 @@ pub(super) fn make_durable(dir: &Path) -> Result<()> {
             let contents = read(path)?;
             let file = OpenOptions::new().read(true).write(true).open(path)?;
             rewrite(&file, contents.end)?;
-            // Only the newest journal can have a torn tail. fjall reports corruption in an older
-            // one.
+            // Only the newest journal can have a torn tail. Leave corruption in an older journal
+            // for fjall to report.
             let len =
                 if age == 0 && contents.is_torn { contents.end } else { file.metadata()?.len() };
-            // A failed fsync may also have dropped the file length. Change it to mark it dirty
-            // again.
+            // After a failed fsync, the file length may not be durable either. Change the length
+            // and restore it, so that the inode is dirty again.
             file.set_len(len + 1)?;
             file.set_len(len)?;
             file.sync_all()
@@ -126,8 +127,8 @@ pub(super) fn is_used(journal: &File) -> io::Result<bool> {
     Ok(journal.read_at(&mut first, 0)? == 1 && first != [0])
 }
 
-/// Rewrites the first `end` bytes of a file with the same contents, which marks their pages dirty.
-/// The file must not be modified concurrently.
+/// Rewrites the first `end` bytes of a file with the same contents, in order to mark those pages
+/// dirty. The file must not be modified concurrently.
 fn rewrite(file: &File, end: u64) -> io::Result<()> {
     let mut chunk = Vec::new();
     let mut at = 0;
@@ -157,7 +158,8 @@ fn read(journal: &Path) -> io::Result<Contents> {
             BatchState::End => return Ok(Contents { end, is_torn: false }),
             BatchState::Corrupt => {
                 let is_torn = has_hole(&file, end, reader.stream_position()?)? || {
-                    // Later batches may be torn too, so search on for a valid one.
+                    // This batch is a torn write only if no valid batch follows. Skip any further
+                    // corrupt batches, because they may be torn too.
                     loop {
                         match next_batch(&mut reader)? {
                             BatchState::Valid => break false,
@@ -172,8 +174,8 @@ fn read(journal: &Path) -> io::Result<Contents> {
     }
 }
 
-/// Returns true if any full sector between `start` and `end` is all zeros, which indicates that it
-/// never reached the disk.
+/// Returns true if any full sector between `start` and `end` is all zeros. An all-zero sector most
+/// likely never reached the disk.
 fn has_hole(file: &File, start: u64, end: u64) -> io::Result<bool> {
     let mut at = start.next_multiple_of(SECTOR as u64);
     let mut sector = [0; SECTOR];

@@ -31,8 +31,9 @@ pub(super) fn verify(dir: &Path) -> Result<()> {
 fn verify_keyspace(keyspace: &Path) -> Result<()> {
     let current = keyspace.join("current");
     let Some(bytes) = read(&current)? else {
-        // A keyspace without `current` is only partially created, so it cannot have SSTs. If it
-        // does, the file has been lost, and fjall would delete the rest of the keyspace.
+        // A keyspace without a `current` file is only partially created, so it should have no SSTs.
+        // If it has SSTs, then `current` has been lost, and fjall would delete the rest of the
+        // keyspace.
         if list(&keyspace.join("tables"))?.is_empty() {
             return Ok(());
         }
@@ -139,7 +140,8 @@ mod tests {
         fill(dir.path());
         let (number, now) = newest();
         assert_ne!(now, before);
-        // Keep the previous manifest around, to check that verification does not fall back to it.
+        // Keep the previous manifest, to check that verification does not fall back to that
+        // manifest.
         fs::write(keyspace.join(format!("v{}", number - 1)), before).unwrap();
         for file in [current.clone(), keyspace.join(format!("v{number}"))] {
             let intact = fs::read(&file).unwrap();

@@ -6,13 +6,14 @@
 //! number. If the process dies before updating `current`, the stored checksum belongs to contents
 //! that no longer exist.
 //!
-//! No data is lost in this case. Both versions were derived from the previous manifest. Its SSTs
-//! are kept until a new manifest is committed, and so are the journals of the data being flushed.
-//! The repair therefore adopts the second version if it is complete. If none of it reached the
-//! disk, the repair falls back to the previous manifest. That is safe because a manifest is fsynced
-//! before `current` refers to it, so only a second write can have emptied it.
+//! No data is lost in this case. Both versions were derived from the previous manifest. fjall keeps
+//! the previous manifest's SSTs, and the journals of the data being flushed, until a new manifest
+//! is committed. The repair therefore adopts the second version if that version is complete. If
+//! none of the second version reached the disk, the repair falls back to the previous manifest. The
+//! fallback is safe because a manifest is fsynced before `current` refers to it, so only a second
+//! write can have left the file empty.
 //!
-//! A mismatch that a single flipped bit explains is corruption, and is not repaired.
+//! If a single flipped bit explains the mismatch, it is treated as corruption and is not repaired.
 //!
 //! The format is that of lsm-tree 3.1, with little-endian integers. A manifest holds its sections,
 //! then a table of contents (TOC), then a trailer:
@@ -36,9 +37,12 @@ const END_MAGIC: &[u8] = b"SFA!\x01\0";
 /// The size of the trailer that follows the table of contents.
 const END_BYTES: usize = END_MAGIC.len() + 16 + 8 + 8;
 
-/// Points a keyspace's `current` file at a complete manifest. The file currently refers to manifest
-/// `number`, whose contents `found` do not match `checksum`. Returns false without changing
-/// anything unless the mismatch is due to fjall writing the manifest twice.
+/// Repairs a keyspace's `current` file so that it refers to a complete manifest. On entry,
+/// `current` holds `number` and `checksum`, but the manifest's `contents` do not match that
+/// checksum.
+///
+/// Returns true if the file was repaired. Returns false, without changing anything, if the mismatch
+/// was not caused by fjall writing the manifest twice.
 pub(super) fn repair_current(
     keyspace: &Path,
     number: u64,
@@ -46,8 +50,8 @@ pub(super) fn repair_current(
     found: &[u8],
 ) -> io::Result<bool> {
     let path = |number: u64| keyspace.join(format!("v{number}"));
-    // Only the newest manifest can have been written twice. If a newer one exists, the number in
-    // `current` may be corrupt.
+    // Only the newest manifest can have been written twice. If a newer manifest exists, the number
+    // in `current` may be corrupt.
     if path(number + 1).try_exists()? {
         return Ok(false);
     }
@@ -67,7 +71,7 @@ pub(super) fn repair_current(
     if is_flipped(found, checksum) {
         return Ok(false);
     }
-    // The fsync of this manifest may have failed too.
+    // Rewrite the manifest, because its earlier fsync may have failed too.
     startup::rewrite(&path(number), &manifest)?;
     let mut current = number.to_le_bytes().to_vec();
     current.extend_from_slice(&xxh3_128(&manifest).to_le_bytes());
@@ -76,8 +80,8 @@ pub(super) fn repair_current(
     Ok(true)
 }
 
-/// Returns true if the file looks unsynced after a power failure, meaning that it is empty or has
-/// zeros in place of its trailer.
+/// Returns true if the manifest is empty or has zeros in place of its trailer. A power failure
+/// leaves an unsynced file in one of these states.
 fn is_unwritten(manifest: &[u8]) -> bool {
     manifest.iter().rev().take(END_BYTES).all(|byte| *byte == 0)
 }
@@ -208,8 +212,8 @@ mod tests {
         }
     }
 
-    /// Corrupts a keyspace, given its directory, its newest manifest number and the contents of the
-    /// previous manifest.
+    /// A function that corrupts a keyspace. Its arguments are the keyspace directory, the newest
+    /// manifest number and the contents of the previous manifest.
     type Corruption = fn(&Path, u64, &[u8]);
 
     #[test]

@@ -10,8 +10,8 @@ use super::{Core, FjallEngine};
 use crate::{ColumnFamily, Result};
 
 impl Core {
-    /// Returns the estimated memory use of all memtables. With small keys and values, it is 1.5
-    /// times the size that fjall reports.
+    /// Returns the estimated memory use of all memtables. The estimate is 1.5 times the size that
+    /// fjall reports, which matches the actual use for small keys and values.
     fn memtable_memory(&self) -> u64 {
         self.database.write_buffer_size() / 2 * 3
     }
@@ -30,8 +30,9 @@ impl Core {
 }
 
 impl FjallEngine {
-    /// Starts flushing the largest memtable once the memtables use two thirds of their memory
-    /// limit, and stalls while they exceed the limit. The caller must hold `writing`.
+    /// Enforces the combined memtable limit. At two thirds of the limit, starts flushing the
+    /// largest memtable. Above the limit, blocks until flushes have freed enough memory. The caller
+    /// must hold `write_lock`.
     pub(super) fn bound_memtables(&self) -> Result<()> {
         let (core, limit) = (&*self.core, self.core.memtables_bytes);
         loop {

@@ -1,9 +1,9 @@
 //! Estimates the size and the middle key of a range in a fjall database.
 //!
 //! fjall only reports the sizes of whole SSTs. An SST that partially overlaps a range is therefore
-//! scanned, and one key is sampled per [`CHUNK`] bytes. SSTs are immutable, so each is scanned at
-//! most once. The active memtable is scanned on every call, and sealed memtables are ignored.
-//! Overwritten values and tombstones are counted until compaction removes them.
+//! scanned, and one key is sampled per [`CHUNK_BYTES`] bytes. SSTs are immutable, so each SST is
+//! scanned at most once. The active memtable is scanned on every call, and sealed memtables are
+//! ignored. Overwritten values and tombstones are counted until compaction removes them.
 
 use std::{
     collections::HashMap,
@@ -111,7 +111,7 @@ impl Samples {
         Ok(chunks)
     }
 
-    /// Returns the chunks of an SST, sampling it if they are not cached.
+    /// Returns the chunks of an SST. Samples the SST if its chunks are not cached yet.
     fn sst_chunks(
         &self,
         core: &Core,
@@ -126,7 +126,7 @@ impl Samples {
         Ok(chunks)
     }
 
-    /// Drops the samples of `family`'s SSTs that no longer exist.
+    /// Drops the cached samples of deleted SSTs in column family `cf`.
     fn prune(&self, family: ColumnFamily, is_live: impl Fn(u64) -> bool) {
         self.tables().retain(|(f, id), _| *f != family || is_live(*id));
     }
@@ -136,7 +136,7 @@ impl Samples {
     }
 }
 
-/// Groups the entries of an SST, given as key and size, into chunks.
+/// Groups the entries of an SST into chunks. Each entry is given as its key and its size.
 fn sample(
     entries: impl Iterator<Item = ::fjall::Result<(Slice, u64)>>,
 ) -> ::fjall::Result<Vec<Chunk>> {
@@ -152,8 +152,8 @@ fn sample(
     Ok(chunks)
 }
 
-/// Returns a copy of `chunk` with its own key allocation, so that it does not pin the block it was
-/// read from.
+/// Returns a copy of `chunk` that owns its key. The original key is a slice of an SST block, and
+/// would pin that block in memory.
 fn detach(chunk: &Chunk) -> Chunk {
     Chunk { last: Bytes::copy_from_slice(&chunk.last), bytes: chunk.bytes }
 }

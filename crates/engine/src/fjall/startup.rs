@@ -1,14 +1,16 @@
 //! Startup checks and repairs that run before fjall opens its files.
 //!
 //! **An interrupted database creation is restarted.** fjall creates a lock file, an empty journal
-//! and an empty keyspace directory, and then the file `version`. If it is killed in between, the
-//! next open fails on the leftover files. Such a database never held data, so the leftovers are
-//! removed. A database that has data but no complete `version` file is corrupt.
+//! and an empty keyspace directory, and then the file `version`. If the process is killed in
+//! between, the next open fails on the leftover files. The database never held data in that case,
+//! so the leftovers are removed. A database that has data but no complete `version` file is
+//! corrupt.
 //!
-//! **Directory entries and `version` are made durable.** The previous process may have crashed, or
-//! had an fsync fail, after creating a directory entry but before it reached the disk. fjall trusts
-//! the files it finds and deletes the ones they supersede. SST and manifest contents need no such
-//! care, because they are fsynced before they are referenced. Journal contents do (`journal.rs`).
+//! **Directory entries and `version` are made durable.** The previous process may have created a
+//! directory entry that never reached the disk, because of a crash or a failed fsync. fjall assumes
+//! that the files it finds are durable, and deletes the older files that they supersede. SST and
+//! manifest contents are already durable, because they are fsynced before they are referenced.
+//! Journal contents are made durable in `journal.rs`.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -122,7 +124,7 @@ mod tests {
         FjallEngine::open(dir, &Options::default())
     }
 
-    /// The steps in which fjall creates a database, in order.
+    /// The steps that fjall takes to create a database, in order.
     const STEPS: [fn(&Path) -> io::Result<()>; 7] = [
         |_| Ok(()),
         |dir| fs::create_dir_all(dir),

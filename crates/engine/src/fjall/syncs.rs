@@ -1,15 +1,15 @@
 //! Fsyncs fjall's journals without missing writeback errors.
 //!
 //! Linux reports a writeback error once to each open file handle. fjall has a single journal
-//! handle, which several threads fsync. The thread that receives the error poisons the database
+//! handle, and several threads fsync it. The thread that receives the error poisons the database
 //! shortly afterwards, but an fsync by another thread in between reports success. The engine
-//! therefore fsyncs through its own handles. Each handle must be opened before the data is written,
-//! or else the data is rewritten through it. This still costs only one disk sync, because fjall is
-//! only asked to hand its buffer to the OS.
+//! therefore fsyncs through its own handles. A handle only reports errors for data that is written
+//! after the handle is opened, so any earlier data is rewritten through the new handle. A sync
+//! still costs only one fsync, because fjall is only asked to hand its buffer to the OS.
 //!
-//! fjall can start a new journal at any time. Both journals are fsynced until the new one has data
-//! and the old one has been fsynced once more. An fsync of a file with no dirty pages is nearly
-//! free.
+//! fjall can start a new journal at any time. The engine then fsyncs both the old and the new
+//! journal. It stops tracking the old journal after the first sync at which the new journal has
+//! data. The extra fsyncs are nearly free, because the old journal has no dirty pages.
 
 use std::{
     fs::File,
@@ -44,7 +44,7 @@ impl JournalSyncer {
     }
 
     /// Starts tracking any journals that fjall has created since the last call. Must be called
-    /// after each write and before the next.
+    /// after each write, before the next write starts.
     pub(super) fn follow(&self) -> io::Result<()> {
         let mut journals = self.journals();
         loop {

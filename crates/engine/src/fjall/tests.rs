@@ -84,8 +84,8 @@ fn compaction_waits_for_space_without_blocking_writes() {
     }
     engine.core.wait_until(|| 0 < engine.core.database.active_compactions()).unwrap();
     assert!(4 <= runs(&engine));
-    // Closing must not block either. Reopening restores the default reserve, so the compaction can
-    // run.
+    // Closing the engine must not block on the paused compaction. Reopening restores the default
+    // reserve, so the compaction can run.
     drop(engine);
     let engine = open();
     engine.core.wait_until(|| runs(&engine) < 4).unwrap();
@@ -99,8 +99,9 @@ fn write_does_not_stall_without_running_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let engine = FjallEngine::open(dir.path(), &Options::default()).unwrap();
     let tree = &engine.core.keyspace(ColumnFamily::Default).tree;
-    // These flushes do not request a compaction. The same state arises when the requests arrive
-    // while another compaction holds the next level.
+    // Flush the tree directly, so that no compaction is requested. In production, L0 reaches the
+    // same state if the compaction requests arrive while another compaction is using the next
+    // level.
     for _ in 0..=L0_RUNS_MAX {
         tree.insert("k", "old", 0);
         tree.flush_active_memtable(0).unwrap();
@@ -139,8 +140,8 @@ fn large_values_keep_l0_run_count_low() {
     }
     assert!(peak <= L0_COMPACTION_TRIGGER + SEALED_MEMTABLES_MAX + 1, "{peak} runs");
 
-    // Compactions that are waiting for disk space must not stall writes until L0 nears fjall's own
-    // limit.
+    // While compactions are waiting for disk space, writes must continue until the L0 run count
+    // nears fjall's own limit.
     engine.core.throttle.set_reserve(u64::MAX);
     (0..24).for_each(write);
     assert!(L0_COMPACTION_TRIGGER + SEALED_MEMTABLES_MAX + 1 < runs());

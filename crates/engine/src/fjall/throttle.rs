@@ -1,14 +1,14 @@
-//! Throttles fjall's compactions. They pause while the disk is nearly full, and write back their
-//! output in small steps (`writeback.rs`).
+//! Throttles fjall's compactions. Compactions pause while the disk is nearly full, and write back
+//! their output in small steps (`writeback.rs`).
 //!
-//! If the disk fills up in a fjall background thread, the database is poisoned. A compaction
-//! therefore checks the free space as it runs, and pauses while it is below the reserve for other
-//! writers (`limits::DISK_COMPACTION_RESERVE_BYTES`). Writers are responsible for leaving enough
-//! space for the compaction to finish ([`Engine::headroom`](crate::Engine::headroom)). The checks
-//! run in a compaction filter that keeps every pair.
+//! If a fjall background thread runs out of disk space, the database is poisoned. A compaction
+//! therefore checks the free space as it runs, and pauses while the free space is below the reserve
+//! for other writers (`limits::DISK_COMPACTION_RESERVE_BYTES`). Writers are responsible for leaving
+//! enough space for the compaction to finish ([`Engine::headroom`](crate::Engine::headroom)). The
+//! checks run in a compaction filter that keeps every pair.
 //!
-//! The filter also limits the number of concurrent compactions, because each holds its current
-//! output SST in memory.
+//! The filter also limits the number of concurrent compactions, because each compaction holds its
+//! current output SST in memory.
 
 use std::{
     io,
@@ -74,8 +74,8 @@ impl Throttle {
         self.reserve.store(bytes, Ordering::Relaxed);
     }
 
-    /// Aborts paused compactions because the database is closing. They run again after it is
-    /// reopened.
+    /// Aborts paused compactions because the database is closing. The compactions run again after
+    /// the database is reopened.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
     }
@@ -107,12 +107,12 @@ impl Throttle {
 struct Permits {
     /// The ticket number for the next compaction.
     arrived: AtomicU64,
-    /// Compactions with a ticket number below this may run.
+    /// A compaction may run once its ticket number is below this value.
     admitted: Mutex<u64>,
     released: Condvar,
 }
 
-/// Permission to run a compaction. Dropping it admits the next one.
+/// Permission to run a compaction. Dropping the permit admits the next compaction.
 struct Permit(Arc<Permits>);
 
 impl Permits {
@@ -162,10 +162,11 @@ impl Factory for ThrottleFilterFactory {
 struct ThrottleFilter {
     throttle: Arc<Throttle>,
     keyspace: String,
-    /// Acquired on the first check rather than on creation, because fjall holds the tree's locks
-    /// while it creates the filter.
+    /// The compaction's permit. It is acquired on the first check, not when the filter is created,
+    /// because fjall holds the tree's locks while it creates the filter.
     permit: Option<Permit>,
-    /// Used from the second check onward, because small compactions need no incremental writeback.
+    /// Writes back the compaction's output. Writeback starts at the second check, because small
+    /// compactions do not need it.
     writeback: Option<Writeback>,
     bytes_since_check: usize,
 }

@@ -11,7 +11,8 @@ use crate::{ColumnFamily, TOMBSTONES_MAX};
 pub(super) const CHECK_STEPS: usize = 64;
 
 /// Returns true if an iterator may have to skip more than about [`TOMBSTONES_MAX`] tombstones in
-/// its next [`CHECK_STEPS`] steps. `ahead` is the remainder of its range.
+/// its next [`CHECK_STEPS`] steps. `ahead` is the part of the range that the iterator has not
+/// visited yet.
 pub(super) fn may_have_long_run(
     view: &View,
     family: ColumnFamily,
@@ -89,8 +90,8 @@ mod tests {
         number.to_be_bytes().to_vec().into()
     }
 
-    /// Scans `range` with a bounded iterator and counts the pairs. Returns `Ok` if the scan
-    /// completes, and `Err` if it is interrupted.
+    /// Scans `range` with a bounded iterator and counts the pairs. Returns `Ok(count)` if the scan
+    /// completes, and `Err(count)` if the scan is interrupted.
     fn count_pairs(
         engine: &FjallEngine,
         range: &KeyRange,
@@ -134,8 +135,8 @@ mod tests {
             let first = KeyRange { start: key(0), end: key(2000) };
             assert_eq!(count_pairs(&engine, &first, direction), Ok(1600));
         }
-        // An SST only exposes its tombstone count. Here that is less than half of the entries, so
-        // the run goes undetected.
+        // An SST only exposes its total tombstone count. Here, tombstones make up less than half of
+        // the SST's entries, so the run goes undetected.
         engine.flush().unwrap();
         assert_eq!(count_pairs(&engine, &all, Direction::Forward), Ok(2800));
         let mut batch = WriteBatch::new();

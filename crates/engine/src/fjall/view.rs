@@ -1,9 +1,10 @@
 //! The memtables and SSTs that a snapshot reads from, captured when the snapshot is published.
 //!
-//! lsm-tree looks these up in its version list on every read. After each flush or compaction, it
-//! keeps that list locked while it persists it with five fsyncs. A read that normally takes
-//! microseconds would then wait for the disk, and so would every other request on its thread. The
-//! publishing writer therefore does the lookup once, on behalf of all readers.
+//! lsm-tree looks up the memtables and SSTs in its version list on every read. After each flush or
+//! compaction, lsm-tree holds the list's lock while it persists the new version with five fsyncs. A
+//! read that normally takes microseconds would then wait for the disk, and so would every other
+//! request on the same thread. The writer that publishes a snapshot therefore does the lookup once,
+//! on behalf of all readers.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -28,8 +29,8 @@ pub(super) struct View {
     families: [FamilyView; ColumnFamily::ALL.len()],
 }
 
-/// The memtables and SSTs of one column family. Closures capture lsm-tree's version types, which
-/// are not public.
+/// The memtables and SSTs of one column family. lsm-tree's version types are not public, so they
+/// are stored inside closures.
 struct FamilyView {
     /// The active memtable followed by the sealed ones, newest first.
     memtables: Vec<Arc<Memtable>>,
@@ -40,7 +41,7 @@ struct FamilyView {
 }
 
 /// Visits SSTs, newest first, until the visitor returns true. If a key is given, only visits the
-/// SSTs that may contain it.
+/// SSTs that may contain that key.
 type VisitTables = dyn Fn(Option<&[u8]>, &mut Visitor<'_>) + Send + Sync;
 type Visitor<'a> = dyn FnMut(&Table) -> bool + 'a;
 type Range = dyn Fn(&Bounds, SeqNo) -> Pairs + Send + Sync;
@@ -79,7 +80,7 @@ impl View {
         (self.family(family).range)(bounds, self.snapshot.seqno())
     }
 
-    /// Returns true if any SST of `family` satisfies `predicate`.
+    /// Returns true if any SST of column family `cf` satisfies `predicate`.
     pub(super) fn has_table(
         &self,
         family: ColumnFamily,
@@ -103,15 +104,15 @@ impl FamilyView {
     fn of(keyspace: &Keyspace, previous: &[Arc<Memtable>]) -> FamilyView {
         let tree = &keyspace.tree;
         let latest = tree.get_version_history_lock().latest_version();
-        // Count the sealed memtables before reading the SST list, so that a memtable flushed in
-        // between is in that list.
+        // Count the sealed memtables before reading the SST list. If a memtable is flushed between
+        // the two calls, its data is then in the SST list.
         let sealed = tree.sealed_memtable_count();
         let version = tree.current_version();
         let mut memtables = vec![Arc::clone(&latest.active_memtable)];
         let older = previous.iter().filter(|memtable| memtable.id() != latest.active_memtable.id());
         memtables.extend(older.take(sealed).cloned());
-        // Memtable IDs are consecutive, so a gap means that one is missing. A large batch can fill
-        // several memtables that no earlier view has seen.
+        // Memtable IDs are consecutive, so a gap means that a memtable is missing from the list.
+        // This can happen if a large batch fills several memtables that no earlier view has seen.
         let is_complete = sealed < memtables.len()
             && memtables.windows(2).all(|pair| pair[0].id() == pair[1].id() + 1);
         FamilyView {

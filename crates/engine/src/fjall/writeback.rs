@@ -1,8 +1,9 @@
 //! Incremental writeback of the SSTs that a compaction is writing.
 //!
-//! fjall leaves an SST in the page cache and fsyncs it once it is complete. A concurrent fsync,
-//! especially of the Raft log, then has to wait until the whole SST is on disk. To avoid this, a
-//! compaction triggers writeback in small steps, which also limits it to the speed of the disk.
+//! fjall leaves an SST in the page cache and only fsyncs it when the SST is complete. A concurrent
+//! fsync, especially of the Raft log, then has to wait until the whole SST is on disk. To avoid
+//! this delay, a compaction triggers writeback in small steps. As a side effect, the compaction
+//! cannot run faster than the disk.
 
 use std::{
     fs::{self, File},
@@ -16,8 +17,8 @@ use runtime::real::start_writeback;
 /// numbers from the same sequence.
 const PROBE_WINDOW: u64 = 16;
 
-/// The maximum number of SSTs to track. A compaction writes one at a time, but others may be
-/// writing to the same directory.
+/// The maximum number of SSTs to track. A compaction writes one SST at a time, but other
+/// compactions may be writing to the same directory.
 const TRACKED_MAX: usize = 4;
 
 /// Tracks the SSTs that are being written in a directory.
@@ -33,7 +34,7 @@ impl Writeback {
         Writeback { dir: dir.to_owned(), next: None, tables: Vec::new() }
     }
 
-    /// Discovers new SSTs and starts writeback of all tracked ones.
+    /// Discovers new SSTs and starts writeback of all tracked SSTs.
     pub(super) fn write_back(&mut self) -> io::Result<()> {
         let mut next = match self.next {
             Some(next) => next,

@@ -13,8 +13,8 @@ const SCAN_READAHEAD: usize = 2 << 20;
 
 /// An [`Iter`] over a RocksDB snapshot.
 pub(super) struct RocksIter {
-    /// Borrows from `view` (see [`RocksIter::with`]). It must be declared before `view` so that it
-    /// is dropped first.
+    /// The RocksDB iterator. It borrows from `view` (see [`RocksIter::with_options`]), so this
+    /// field must be declared before `view` in order to be dropped first.
     iter: DBRawIterator<'static>,
     range: KeyRange,
     view: Arc<ViewInner>,
@@ -55,8 +55,8 @@ impl RocksIter {
         RocksIter { iter, range: range.clone(), view }
     }
 
-    /// Returns whether the last move landed on a pair. An error also invalidates a RocksDB
-    /// iterator, so this checks its status.
+    /// Returns whether the last move landed on a pair. A RocksDB iterator becomes invalid both at
+    /// the end of the range and on an error, so an invalid iterator's status must be checked.
     fn found(&self) -> Result<bool> {
         if self.iter.valid() {
             return Ok(true);

@@ -13,8 +13,8 @@ use crate::{
     middle::{EXACT_BYTES, every_pair, middle_of, settle},
 };
 
-/// The maximum number of bisection steps. Each step halves an interval that is defined by eight key
-/// bytes.
+/// The maximum number of bisection steps. Each step halves the interval, using the first eight
+/// bytes after the common prefix of its bounds.
 const STEPS_MAX: usize = 128;
 
 /// Returns the approximate size of the keys and values in `range`.
@@ -63,8 +63,9 @@ pub(super) fn middle_key(
     settle(&mut iter, &high)
 }
 
-/// Returns a key about halfway between `low` and `high`, based on the eight bytes that follow their
-/// common prefix. Returns `None` if no value lies strictly between those bytes.
+/// Returns a key about halfway between `low` and `high`. The eight bytes that follow the common
+/// prefix of each key are treated as an integer. Returns `None` if no integer lies strictly between
+/// the two.
 fn between(low: &[u8], high: &[u8]) -> Option<Vec<u8>> {
     let common = low.iter().zip(high).take_while(|(a, b)| a == b).count();
     let number = |key: &[u8]| {

@@ -19,15 +19,16 @@ use ::rust_rocksdb::sst_file_manager::SstFileManager;
 use runtime::real::disk_space;
 use types::limits;
 
-/// With this much free space beyond the reserve, any compaction fits and no limit is set.
+/// No limit is set while the disk has at least this much free space beyond the reserve, because any
+/// compaction fits in that space.
 const AMPLE_FREE_BYTES: u64 = 4 << 30;
 
-/// Added to both the space limit and the compaction buffer. RocksDB fails permanently if its SSTs
-/// reach the limit, which a flush could cause. The slack prevents this without giving compactions
-/// more space.
+/// Extra bytes added to both the SST size limit and the compaction buffer. RocksDB fails
+/// permanently if its SSTs reach the limit, and without the slack a flush could reach it.
+/// Compactions gain no space from the slack, because RocksDB subtracts the buffer from the limit.
 const SLACK: u64 = 4 << 30;
 
-/// A compaction buffer larger than any disk, which blocks all compactions.
+/// A compaction buffer size that blocks all compactions, because it is larger than any disk.
 const NO_COMPACTIONS: u64 = 1 << 60;
 
 /// Maintains RocksDB's limit on the total SST size.

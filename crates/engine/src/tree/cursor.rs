@@ -60,8 +60,9 @@ impl<V: Value> Cursor<V> {
         self.move_to(self.at.as_ref().and_then(|at| at.prev(&self.tree)));
     }
 
-    /// Returns the last key among the next `entries` entries in the direction of `step`, counting
-    /// the current entry as the first. The key may be outside the cursor's range.
+    /// Looks ahead over up to `entries` entries in the direction of `step`, starting with the
+    /// current entry, and returns the key of the last entry. The cursor does not move. The key may
+    /// be outside the cursor's range.
     pub(crate) fn ahead(
         &self,
         entries: usize,

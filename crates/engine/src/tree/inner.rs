@@ -10,8 +10,8 @@ use super::{Node, sorted::Sorted};
 #[derive(Clone, Debug)]
 pub(crate) struct Inner<V> {
     /// The separator keys. Separator `i` is greater than all keys of child `i`, and less than or
-    /// equal to all keys of child `i + 1`. Copies of the node share them, because they only change
-    /// when a child is added or removed.
+    /// equal to all keys of child `i + 1`. Copies of the node share the separators, because
+    /// separators only change when a child is added or removed.
     bounds: Arc<Sorted<Bytes>>,
     children: Vec<Child<V>>,
 }
@@ -61,7 +61,7 @@ impl<V: Clone> Inner<V> {
         }
     }
 
-    /// Inserts the node that was split off child `at` as its right sibling.
+    /// Inserts `right`, the node that was split off child `at`, directly after that child.
     pub(super) fn insert(&mut self, at: usize, right: Right<V>) {
         Arc::make_mut(&mut self.bounds).insert(at, right.bound);
         self.children.insert(at + 1, right.child);
@@ -90,7 +90,7 @@ impl<V: Clone> Inner<V> {
         (bound, Inner { bounds: Arc::new(right), children: self.children.split_off(middle) })
     }
 
-    /// Appends the children of the right sibling. `bound` is the separator key between the two
+    /// Appends the children of the right sibling. `separator` is the separator key between the two
     /// nodes.
     pub(super) fn append(&mut self, bound: Bytes, right: &Inner<V>) {
         let bounds = Arc::make_mut(&mut self.bounds);

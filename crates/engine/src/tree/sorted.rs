@@ -1,8 +1,9 @@
 //! A sorted list that speeds up searches with a contiguous array of key hints.
 //!
-//! Each key is a separate allocation, and loading it costs more than comparing it. Neighbouring
-//! keys usually share a prefix, so the list stores the eight bytes that follow the common prefix of
-//! each key as a hint. A search compares full keys only when their hints are equal.
+//! Each key is a separate allocation, so the cache miss for loading a key costs more than the
+//! comparison. Neighbouring keys usually share a prefix. The list therefore stores a hint for each
+//! key: the eight bytes that follow the common prefix. A search compares full keys only when their
+//! hints are equal.
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -32,7 +33,7 @@ impl<V> Keyed for Arc<Entry<V>> {
 /// A list of items sorted by key.
 #[derive(Clone, Debug)]
 pub(crate) struct Sorted<T> {
-    /// The length of a prefix that all keys share. It need not be the longest such prefix.
+    /// The length of a prefix that all keys share. This need not be the longest common prefix.
     common: usize,
     /// The eight bytes after the common prefix of each key, as a big-endian integer. The hints are
     /// non-decreasing.
@@ -56,8 +57,8 @@ impl<T: Keyed> Sorted<T> {
         &mut self.items[at]
     }
 
-    /// Searches for `key`. Like `binary_search`, returns `Ok` with its index or `Err` with the
-    /// insertion point.
+    /// Searches for `key`. Like `binary_search`, returns `Ok` with the key's index or `Err` with
+    /// the insertion point.
     pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         let hint = hint(key, self.common);
         let from = self.hints.partition_point(|other| *other < hint);

@@ -1,9 +1,9 @@
 //! A snapshot of the write buffer's backing engine, with an in-memory index of its lock keys.
 //!
 //! Every transactional read checks for a lock first, and usually finds none. The backing engine
-//! only holds the locks of transactions that were in flight at the last drain. Keeping those keys
-//! in memory avoids searching the memtables and SSTs for all other keys. A very large transaction
-//! disables the index until the next flush.
+//! only holds the locks of transactions that were in flight at the last drain. With these few keys
+//! indexed in memory, a lookup of an unlocked key does not have to search the memtables and SSTs. A
+//! very large transaction disables the index until the next flush.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -89,8 +89,9 @@ impl BackingSnapshot {
         self.lock_keys.clone()
     }
 
-    /// Returns an iterator over the indexed lock keys, which avoids skipping lock tombstones in the
-    /// engine. Returns `None` for other column families or if the index is disabled.
+    /// Returns an iterator over the indexed lock keys. Unlike an engine iterator, it does not have
+    /// to skip lock tombstones. Returns `None` for other column families or if the index is
+    /// disabled.
     fn lock_iter(&self, family: ColumnFamily, range: &KeyRange) -> Option<Box<dyn Iter>> {
         let keys = self.lock_keys.0.as_ref().filter(|_| family == LOCK_CF)?;
         Some(Box::new(LockIter::new(Arc::clone(&self.snapshot), Arc::clone(keys), range)))

@@ -1,9 +1,10 @@
 //! The net change to a key within one layer of the write buffer.
 //!
-//! Most locks are deleted before their layer is drained, and should leave no trace. Otherwise the
-//! backing engine would receive millions of tombstones for keys it never stored, and every lock
-//! scan would have to skip them. A lock that does not exist beneath the layer is therefore marked
-//! [`Change::New`], and deleting it removes its entry entirely.
+//! Most locks are deleted before their layer is drained, and these locks should never reach the
+//! backing engine. If their deletes were drained, the backing engine would receive millions of
+//! tombstones for keys that it never stored, and every lock scan would have to skip those
+//! tombstones. A lock that does not exist in the layer's base is therefore marked [`Change::New`].
+//! Deleting a `New` lock removes its entry from the layer instead of recording a tombstone.
 
 use types::Bytes;
 
@@ -42,8 +43,8 @@ impl Value for Change {
 /// The lock column family. Most of its keys are deleted before their layer is drained.
 pub(super) const LOCK_CF: ColumnFamily = ColumnFamily::Lock;
 
-/// Sets the [`LOCK_CF`] key `key` to `value`, or deletes it if `value` is `None`. `in_base` must be
-/// true if the key may exist beneath this layer.
+/// Sets `key` in [`LOCK_CF`] to `value`, or deletes the key if `value` is `None`. `in_base` must be
+/// true if the key may exist in the layer's base.
 pub(super) fn write_lock(
     changes: &mut Tree<Change>,
     key: &Bytes,

@@ -44,8 +44,8 @@ impl Snapshot for Layer {
 }
 
 impl Layer {
-    /// Returns an iterator that merges the changes with the base. It skips at most `tombstones_max`
-    /// buffered deletes in one move.
+    /// Returns an iterator that merges the changes with the base. The iterator returns
+    /// `Interrupted` if one move would skip more than `tombstones_max` buffered deletes.
     fn merged_iter(
         &self,
         open: Open,
@@ -71,16 +71,17 @@ impl Layer {
     }
 }
 
-/// A merging iterator over a layer's changes and its base.
+/// A merging iterator over two sources: a layer's changes and the layer's base.
 ///
-/// While it is valid, each source is positioned at the current key or at its own next key in the
-/// direction of the last move. A change shadows a base pair with the same key.
+/// While the iterator is valid, each source is positioned at the current key. A source that lacks
+/// the current key is positioned at its next key in the direction of the last move. A change
+/// shadows a base pair with the same key.
 struct LayerIter {
     changes: Cursor<Change>,
     base: Window,
     tombstones_max: usize,
     direction: Direction,
-    /// The number of changes that the next window of the base will span.
+    /// The number of buffered changes that the next window over the base will span.
     lookahead: usize,
     current: Option<Source>,
 }
@@ -119,9 +120,9 @@ impl LayerIter {
         })
     }
 
-    /// Opens the next window of the base, unless the base has already been searched up to the next
-    /// change. Each window spans twice as many changes as the previous one. After the last change,
-    /// the window covers the rest of the range.
+    /// Opens the next window over the base, unless the base has already been searched up to the
+    /// next change. Each window spans twice as many changes as the previous window. After the last
+    /// change, the window covers the rest of the range.
     fn extend_base(&mut self) -> Result<()> {
         let until = match self.changes.entry() {
             Some(change) if self.base.has_seen(&change.key) => return Ok(()),
@@ -172,7 +173,8 @@ impl LayerIter {
         }
     }
 
-    /// Advances past the current change and any base pair that it shadows.
+    /// Advances past the current change. If the change shadows a base pair, advances past that pair
+    /// too.
     fn skip_change(&mut self) -> Result<()> {
         let base = self.base.pair();
         let hides = |entry: &Entry<_>| base.is_some_and(|base| base.key() == entry.key);
@@ -189,8 +191,8 @@ impl LayerIter {
     /// Moves to the next visible pair in `direction`.
     fn advance(&mut self, direction: Direction) -> Result<bool> {
         if self.direction != direction {
-            // On a change of direction, the sources may be on either side of the current key. Seek
-            // both back to it first.
+            // When the direction changes, a source may be positioned on either side of the current
+            // key. Seek both sources back to the current key first.
             let key = self.key_bytes();
             match direction {
                 Direction::Forward => self.seek(&key)?,

@@ -1,4 +1,4 @@
-//! An iterator over the indexed lock keys. It fetches their values with point reads.
+//! An iterator over the indexed lock keys. It fetches each lock's value with a point read.
 
 use std::{ops::Range, sync::Arc};
 
@@ -11,7 +11,7 @@ pub(super) struct LockIter {
     snapshot: Arc<dyn Snapshot>,
     /// The indexed lock keys, sorted.
     keys: Arc<[Bytes]>,
-    /// The indexes of the keys that are within the iterator's range.
+    /// The positions in `keys` that fall within the iterator's key range.
     inside: Range<usize>,
     current: Option<(usize, Bytes)>,
 }

@@ -22,8 +22,8 @@ fn put(engine: &dyn Engine, number: u64) -> Result<()> {
     engine.write(batch)
 }
 
-/// Returns the number of the last batch. Panics unless the engine holds exactly the batches up to
-/// that number.
+/// Returns the number of the last batch that the engine holds. Panics unless the engine holds
+/// exactly the batches up to that number.
 fn last(engine: &dyn Engine) -> u64 {
     let snapshot = engine.snapshot().unwrap();
     let number = |key: &[u8]| {
@@ -128,8 +128,8 @@ fn deleted_locks_never_reach_backing_engine() {
     );
     engine.sync().unwrap();
     assert_eq!(locks(&disk), ["c"]);
-    // A lock in the backing engine must end up deleted, however often the buffer deletes and
-    // rewrites it.
+    // Once a lock is in the backing engine, its deletion must be drained, even if the lock was
+    // deleted and rewritten in the buffer in between.
     write(&[("c", false), ("d", true)]);
     write(&[("c", true), ("d", false)]);
     write(&[("c", false)]);

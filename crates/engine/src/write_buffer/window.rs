@@ -1,8 +1,9 @@
-//! A lazy iterator over a layer's base snapshot, which reads one bounded window at a time.
+//! A lazy iterator over a layer's base snapshot. It reads one bounded key range, called a window,
+//! at a time.
 //!
-//! To find its first pair, an engine iterator may have to skip a million tombstones. A reader that
-//! is satisfied by buffered changes before that point should not pay for this. The range is
-//! therefore read in consecutive windows, each opened on demand.
+//! To find its first pair, an engine iterator may have to skip a million tombstones. A reader
+//! should not pay that cost if it only needs buffered changes that sort before the tombstones. The
+//! range is therefore read in consecutive windows, and each window is opened on demand.
 
 use std::sync::Arc;
 
@@ -48,7 +49,8 @@ impl Window {
 
     /// Starts a forward scan at the first key at or after `key`.
     pub(super) fn seek(&mut self, key: &[u8]) -> Result<()> {
-        // Reuse the open iterator if the target is ahead of it in the current window.
+        // Reuse the open iterator if `key` is in the current window, at or after the iterator's
+        // position.
         if self.direction == Direction::Forward
             && self.has_seen(key)
             && let Some(iter) = &mut self.iter
@@ -82,7 +84,8 @@ impl Window {
         self.rest = Some(range).filter(|range| !range.is_empty());
     }
 
-    /// Returns true if `key` is in the current window or precedes it in the direction of iteration.
+    /// Returns true if `key` is in the current window, or precedes that window in the direction of
+    /// iteration.
     pub(super) fn has_seen(&self, key: &[u8]) -> bool {
         self.rest.as_ref().is_none_or(|rest| match self.direction {
             Direction::Forward => key < &rest.start[..],
@@ -90,8 +93,8 @@ impl Window {
         })
     }
 
-    /// Opens the next window, which extends through `until`, or to the end of the range if `until`
-    /// is `None`. The current window must be exhausted.
+    /// Opens the next window. The window extends up to and including `until`, or to the end of the
+    /// range if `until` is `None`. The current window must be exhausted.
     pub(super) fn open_next(&mut self, until: Option<&[u8]>) -> Result<()> {
         let Some(rest) = self.rest.take() else { return Ok(()) };
         let split = until.map(|until| match self.direction {

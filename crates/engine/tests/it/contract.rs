@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use engine::{Engine, MemoryEngine, contract::Subject, engine_contract};
 
-/// A memory engine as a test subject. Reopening it returns a new handle to the same data.
+/// A memory engine as a test subject. Reopening the engine returns a new handle to the same data.
 struct Memory(MemoryEngine);
 
 impl Subject for Memory {

@@ -75,16 +75,17 @@ macro_rules! disk_tests {
                     write_numbered(&*engine, number).unwrap();
                     ends.push(wal_files(&dir.path().join("live"), $wal).last().unwrap().1);
                 }
-                for cut in [1, 10, 200, 1300, 3000] {
-                    let copy = dir.path().join(format!("cut-{cut}"));
+                for torn in [1, 10, 200, 1300, 3000] {
+                    let copy = dir.path().join(format!("torn-{torn}"));
                     copy_dir(&dir.path().join("live"), &copy).unwrap();
                     let (wal, end) = wal_files(&copy, $wal).pop().unwrap();
-                    change(&wal, |bytes| bytes.truncate(end - cut));
-                    let complete = ends.iter().filter(|at| **at <= end - cut).count() as u32;
+                    change(&wal, |bytes| bytes.truncate(end - torn));
+                    let complete = ends.iter().filter(|at| **at <= end - torn).count() as u32;
                     for round in 0..2 {
                         let found =
-                            open(&copy).unwrap_or_else(|error| panic!("cut {cut}: {error}"));
-                        assert_eq!(count_numbered(&*found).unwrap(), complete + round, "cut {cut}");
+                            open(&copy).unwrap_or_else(|error| panic!("{torn} bytes: {error}"));
+                        let count = count_numbered(&*found).unwrap();
+                        assert_eq!(count, complete + round, "{torn} bytes");
                         write_numbered(&*found, complete + round).unwrap();
                     }
                 }
@@ -92,14 +93,14 @@ macro_rules! disk_tests {
 
             #[test]
             fn bit_flip_in_wal_is_rejected() {
-                for place in [0.3, 0.5, 0.8] {
+                for fraction in [0.3, 0.5, 0.8] {
                     let (dir, open) = setup($kind);
                     let copy = killed_after(100, false, dir.path(), &open);
                     let (wal, end) = wal_files(&copy, $wal).pop().unwrap();
-                    // Flip a bit inside a value, whatever the record layout. Values are runs of one
-                    // repeated byte.
+                    // Flip a bit inside a value. Each value repeats a single byte, so a value can
+                    // be found without parsing the WAL format.
                     change(&wal, |bytes| {
-                        let from = (end as f64 * place) as usize;
+                        let from = (end as f64 * fraction) as usize;
                         let at = (from..end)
                             .find(|&i| bytes[i - 40..i + 40].iter().all(|b| *b == bytes[i]))
                             .unwrap();
@@ -113,8 +114,8 @@ macro_rules! disk_tests {
             }
 
             /// Simulates a WAL page that never reached the disk although later pages did. Recovery
-            /// must yield a prefix of the batches. A store detects such a loss from its stale
-            /// applied index.
+            /// must yield a prefix of the batches. A store detects the lost batches because its
+            /// applied index is stale.
             #[test]
             fn hole_in_wal_leaves_a_prefix() {
                 let (dir, open) = setup($kind);
@@ -147,23 +148,23 @@ macro_rules! disk_tests {
                     copy_dir(&copy, &corrupted).unwrap();
                     let table =
                         corrupted.join(tables[round % tables.len()].strip_prefix(&copy).unwrap());
-                    let mut place = String::new();
+                    let mut location = String::new();
                     change(&table, |bytes| {
                         if !bytes.is_empty() {
                             let bit = rng.range(0..bytes.len() as u64 * 8) as usize;
                             bytes[bit / 8] ^= 1 << (bit % 8);
-                            place = format!("bit {bit} of {}", table.display());
+                            location = format!("bit {bit} of {}", table.display());
                         }
                     });
                     match open(&corrupted)
                         .and_then(|engine| count_numbered(&*engine).map(|count| (engine, count)))
                     {
                         Ok((_, count)) => {
-                            assert_eq!(count, 60, "{place}: data was silently lost");
+                            assert_eq!(count, 60, "{location}: data was silently lost");
                             harmless += 1;
                         }
                         Err(error) => {
-                            assert_eq!(error.class(), ErrorClass::Fatal, "{place}: {error}");
+                            assert_eq!(error.class(), ErrorClass::Fatal, "{location}: {error}");
                             detected += 1;
                         }
                     }

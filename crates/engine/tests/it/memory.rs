@@ -48,17 +48,17 @@ fn contents(engine: &MemoryEngine) -> Model {
     out
 }
 
-/// Across repeated crashes, the engine must keep a prefix of the writes since the previous crash,
-/// including all synced or flushed ones. The crashes must cover keeping none, some and all of the
-/// unsynced writes.
+/// Crashes the engine repeatedly. Each crash must preserve a prefix of the writes made since the
+/// previous crash, including all synced or flushed writes. The test also checks that all three
+/// outcomes occur: none, some or all of the unsynced writes survive.
 #[test]
 fn crash_keeps_prefix_with_all_synced_writes() {
     let mut kept = [0_u32; 3];
     for seed in 0..300 {
         let mut rng = Rng::new(seed);
         let mut engine = MemoryEngine::with_journal();
-        // The state at the last sync, which is durable, followed by the state after each later
-        // batch.
+        // The states that a crash may leave. The first is the durable state as of the last sync,
+        // and each later entry is the state after one more batch.
         let mut states = vec![Model::new()];
         for _ in 0..120 {
             match rng.range(0..12) {
