@@ -2,7 +2,8 @@
 
 use std::{fmt, time::Duration};
 
-/// A source of time. Shells share a clock and pass its readings to cores as inputs.
+/// A source of time. I/O drivers (shells) read a shared clock and pass the time to the state
+/// machines (cores) as an input.
 pub trait Clock: fmt::Debug + Send + Sync {
     /// Returns the time elapsed since an arbitrary fixed point in this process. It never decreases.
     fn monotonic(&self) -> Duration;

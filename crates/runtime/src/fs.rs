@@ -2,7 +2,8 @@
 //!
 //! A crash preserves everything written before the last successful [`File::sync`]. Each sector
 //! written since then may be old, new or torn. A file creation, rename or removal is durable once
-//! [`Fs::sync_dir`] on its directory has returned. Until then, a crash may undo it.
+//! [`Fs::sync_dir`] has returned for the parent directory. Until then, a crash may undo the
+//! operation.
 
 use std::{
     fmt, io,
@@ -34,17 +35,17 @@ pub trait Fs: fmt::Debug + Send + Sync {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Acquires an advisory lock on `path`, creating the file if it is missing. The lock is held
-    /// until the result is dropped or the process exits. Returns `Ok(None)` if this or another
-    /// process already holds it.
+    /// until the returned guard is dropped or the process exits. Returns `Ok(None)` if the lock is
+    /// already held, whether by this process or by another.
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>>;
 
     /// Makes an existing directory accessible only to its owner. Does nothing if this process lacks
     /// permission.
     fn make_private(&self, _dir: &Path) {}
 
-    /// Protects the existing file `path` from [`Fs::remove_unless_pinned`] until the result is
-    /// dropped or the process exits. Pinning only needs read access. The default implementation
-    /// does nothing, which suits a file system that no other process can access.
+    /// Protects the existing file `path` from [`Fs::remove_unless_pinned`] until the returned guard
+    /// is dropped or the process exits. Pinning only needs read access. The default implementation
+    /// does nothing, and is only suitable if no other process can access the file system.
     fn pin(&self, _path: &Path) -> io::Result<FileLock> {
         Ok(FileLock::new(()))
     }
@@ -106,8 +107,8 @@ pub trait File: fmt::Debug + Send + Sync {
     /// Blocks until all earlier writes are durable (`fdatasync`).
     ///
     /// After an error, none of those writes can be assumed durable. The call must not be retried,
-    /// because the kernel has marked the pages clean and a retry would succeed without writing
-    /// them.
+    /// because the kernel has marked the pages clean and a retry would succeed without writing the
+    /// data.
     fn sync(&self) -> io::Result<()>;
 }
 

@@ -1,9 +1,10 @@
 //! Abstractions over the operating system: time, random numbers, files and threads.
 //!
-//! Cores (see docs/internals/architecture.md) use none of these and take time and randomness as
-//! inputs. Shells are generic over [`Clock`] and [`Fs`], so tests and the simulator can run the
-//! same code in a simulated environment. [`real`] has the OS implementations. [`sim`] has a
-//! manually driven clock and a file system that loses unsynced data in a crash.
+//! Cores, the pure state machines, use none of these abstractions and take time and randomness as
+//! inputs (see docs/internals/architecture.md). Shells, their I/O drivers, are generic over
+//! [`Clock`] and [`Fs`], so tests and the simulator can run the same code in a simulated
+//! environment. [`real`] has the OS implementations. [`sim`] has a manually driven clock and a file
+//! system that loses unsynced data in a crash.
 
 pub mod clock;
 pub mod fs;

@@ -1,8 +1,9 @@
 //! A condition variable whose notifications can be batched.
 //!
-//! Waking a thread costs about as much as a small request. A consumer that is woken by the first of
-//! many items also processes that item alone. A producer that is about to enqueue several items can
-//! wrap the calls in [`batch`], which defers the notifications and sends each once at the end.
+//! Waking a thread costs about as much as serving a small request. Waking a consumer for the first
+//! of many items also defeats batching, because the consumer processes that item on its own. A
+//! producer that is about to enqueue several items can wrap the calls in [`batch`]. The
+//! notifications are then deferred, and each notifier is signalled once at the end.
 
 use std::{
     cell::RefCell,
@@ -42,8 +43,9 @@ impl Notifier {
     }
 }
 
-/// Runs `calls` and defers their notifications. Each notifier is signalled once at the end, even if
-/// `calls` panics. `calls` must not wait for a thread that one of these notifications would wake.
+/// Runs `calls` and defers all notifications that it sends. Each notifier is signalled once at the
+/// end, even if `calls` panics. `calls` must not wait for a thread that a deferred notification
+/// would wake.
 pub fn batch<T>(calls: impl FnOnce() -> T) -> T {
     struct FlushGuard;
     impl Drop for FlushGuard {

@@ -1,19 +1,20 @@
 //! Moves CPU-heavy async tasks off the threads that serve short requests.
 //!
 //! A task calls [`enter_heavy`] before a long computation, such as handling a large request. The
-//! code that polls the task learns of this through [`poll_on`], and moves the task to the
-//! large-request pool. There it only delays other heavy tasks.
+//! executor polls the task through [`poll_on`], sees the call, and moves the task to the
+//! large-request pool. On that pool, the task can only delay other heavy tasks.
 
 use std::{cell::Cell, future::poll_fn, task::Poll};
 
 /// The thread pool on which a task is being polled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Pool {
-    /// The task is not polled through [`poll_on`] and cannot be moved, so heavy work starts
-    /// immediately.
+    /// The task is not polled through [`poll_on`] and cannot be moved to another pool, so
+    /// [`enter_heavy`] returns immediately.
     #[default]
     Unmanaged,
-    /// The pool that serves short requests. Heavy work waits until the task has been moved.
+    /// The pool that serves short requests. A task that calls [`enter_heavy`] on this pool is
+    /// suspended until it has been moved to [`Pool::LargeRequest`].
     Main,
     /// The pool dedicated to heavy work.
     LargeRequest,
@@ -40,8 +41,8 @@ pub async fn enter_heavy() {
     .await;
 }
 
-/// Runs `poll` with the current pool set to `pool`. Returns its result, and whether the task called
-/// [`enter_heavy`].
+/// Runs `poll` with the current pool set to `pool`. Returns the result of `poll`, and whether the
+/// task called [`enter_heavy`].
 pub fn poll_on<T>(pool: Pool, poll: impl FnOnce() -> T) -> (T, bool) {
     struct Restore((Pool, bool));
     impl Drop for Restore {

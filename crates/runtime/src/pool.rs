@@ -1,9 +1,10 @@
 //! A small, low-priority thread pool for jobs that may run for a long time.
 //!
-//! Short jobs never wait behind long ones, because one thread is always kept free of long jobs. A
-//! job counts as long once it has run for a time slice (`SLICE`). If no slot for a long job is free
-//! at that point, the job is requeued and restarted when one becomes free. No job has to be
-//! suspended midway, and a restart wastes only one time slice.
+//! Short jobs never wait behind long jobs, because one thread is always kept free of long jobs. A
+//! job counts as long once it has run for one time slice (`TIME_SLICE`). If the maximum number of
+//! long jobs is already running at that point, the job is requeued, and restarts from the beginning
+//! when a long job finishes. No job has to be suspended midway, and a restart wastes only one time
+//! slice.
 
 use std::{
     collections::VecDeque,
@@ -29,15 +30,16 @@ const SLICE: Duration = Duration::from_millis(20);
 pub enum Outcome {
     /// The job has finished.
     Done,
-    /// The job was told to stop and must be restarted later.
+    /// The job stopped early because [`Permit::may_continue`] returned false. The pool must restart
+    /// the job later.
     Requeue,
 }
 
 /// A job for the pool. It must call [`Permit::may_continue`] periodically.
 type Job = Box<dyn FnMut(&Arc<Permit>) -> Outcome + Send>;
 
-/// A handle to a thread pool. Clones share the pool. Dropping the last handle stops it without
-/// waiting for running jobs.
+/// A handle to a thread pool. Clones share the pool. Dropping the last handle stops the pool
+/// without waiting for running jobs.
 #[derive(Clone)]
 pub struct Pool(Arc<Handle>);
 
@@ -50,7 +52,7 @@ struct Shared {
     clock: Arc<dyn Clock>,
     /// The maximum number of long jobs that may run at once.
     long_max: usize,
-    /// The maximum number of new jobs in the queue.
+    /// The maximum number of queued jobs that have not started yet.
     waiting_max: usize,
     state: Mutex<State>,
     /// Notified when a job is queued or the pool stops.
@@ -64,7 +66,7 @@ struct State {
     new: VecDeque<QueuedJob>,
     /// Long jobs that were requeued.
     long: VecDeque<QueuedJob>,
-    /// The number of running jobs. `running_long` counts the long ones among them.
+    /// The number of running jobs, including the long jobs that `running_long` counts.
     running: usize,
     running_long: usize,
     statistics: Statistics,
@@ -93,8 +95,8 @@ pub struct Statistics {
 }
 
 impl Pool {
-    /// Starts a pool with `threads` threads, or two if that is more. At most `waiting_max` new jobs
-    /// can be queued.
+    /// Starts a pool with the given number of threads (minimum 2). The queue holds at most
+    /// `waiting_max` jobs that have not started yet.
     ///
     /// # Errors
     /// Returns an error if the OS cannot create a thread.
@@ -125,9 +127,9 @@ impl Pool {
         Ok(pool)
     }
 
-    /// Queues `work`. The job must call [`Permit::may_continue`] periodically, and return promptly
-    /// if the result is false. The job is dropped when it finishes, when it panics or when the pool
-    /// stops.
+    /// Queues the job `work`. The job must call [`Permit::may_continue`] periodically, and return
+    /// promptly if the result is false. The job is dropped when it finishes, when it panics or when
+    /// the pool stops.
     ///
     /// # Errors
     /// Returns [`Full`] if the queue is full or the pool has stopped.
@@ -161,7 +163,8 @@ impl Pool {
         Statistics { threads, running, waiting, ..state.statistics }
     }
 
-    /// Drops all queued jobs, tells running jobs to stop and waits for them. This is idempotent.
+    /// Drops all queued jobs, tells running jobs to stop and waits for them to return. Stopping is
+    /// idempotent.
     pub fn stop(&self) {
         self.0.shared.stop();
         let threads = std::mem::take(&mut *self.0.threads());
@@ -174,7 +177,7 @@ impl Pool {
 
 /// The error returned when the pool's queue is full or the pool has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the thread pool queue is full")]
+#[error("cannot queue the job: the thread pool is full or has stopped")]
 pub struct Full;
 
 impl fmt::Debug for Pool {
@@ -190,7 +193,8 @@ impl Handle {
 }
 
 impl Drop for Handle {
-    /// Stops the pool without joining its threads, because this may run on one of them.
+    /// Stops the pool without joining its threads, because the last handle may be dropped on a pool
+    /// thread.
     fn drop(&mut self) {
         self.shared.stop();
     }
@@ -236,13 +240,14 @@ impl Shared {
                 continue;
             }
             drop(state);
-            // Drop the job outside the lock. This signals its completion to any waiter.
+            // Drop the job outside the lock. Dropping it tells any waiter that the job has
+            // completed.
             drop(waiting);
         }
     }
 
-    /// Blocks until a job can run, and returns it along with whether it is a long job. Returns
-    /// `None` if the pool has stopped.
+    /// Blocks until a job can run. Returns the job and a flag that is true for a requeued long job.
+    /// Returns `None` if the pool has stopped.
     fn next(&self) -> Option<(QueuedJob, bool)> {
         let mut state = self.state();
         loop {
@@ -264,7 +269,8 @@ impl Shared {
 }
 
 impl State {
-    /// Dequeues the runnable job that has waited longest, and returns whether it is a long job.
+    /// Dequeues the runnable job that has waited longest. Returns the job and a flag that is true
+    /// for a requeued long job.
     fn take(&mut self, long_max: usize) -> Option<(QueuedJob, bool)> {
         let new = self.new.front().map(|waiting| waiting.since);
         let long = self.long.front().map(|waiting| waiting.since);
@@ -284,8 +290,9 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Returns true if the job may keep running. Each call reads the clock, until the job has been
-    /// admitted as a long job.
+    /// Returns true if the job may keep running. Returns false if the pool has stopped, or if the
+    /// job has used up its time slice and no more long jobs may run. Each call reads the clock,
+    /// unless the job has already been admitted as a long job.
     pub fn may_continue(&self) -> bool {
         let shared = &*self.shared;
         if shared.is_stopped() {
@@ -310,7 +317,7 @@ impl Permit {
 
 impl fmt::Debug for Permit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Turn").field("is_long", &self.is_long()).finish_non_exhaustive()
+        f.debug_struct("Permit").field("is_long", &self.is_long()).finish_non_exhaustive()
     }
 }
 
@@ -321,9 +328,10 @@ mod tests {
     use super::*;
     use crate::sim::SimClock;
 
-    /// Returns a job that the test controls, with its two channels. The job sends `name` when it
-    /// starts. For each step that the test sends, it calls `may_continue` and sends back the
-    /// result. It finishes when the step channel is closed.
+    /// Returns a job that the test controls, along with a step sender and a result receiver. The
+    /// job sends `name` to `started` when it starts. For each step that the test sends, the job
+    /// calls `may_continue` and sends back the result. The job finishes when the step channel is
+    /// closed.
     fn controlled_job(
         started: Sender<&'static str>,
         name: &'static str,

@@ -12,8 +12,8 @@ impl Rng {
         Rng(fastrand::Rng::with_seed(seed))
     }
 
-    /// Creates a generator seeded from system entropy. Only shells may use this, for example to
-    /// generate a new cluster ID.
+    /// Creates a generator seeded from system entropy, for example to generate a new cluster ID.
+    /// Deterministic state machines (cores) must not call this.
     pub fn from_entropy() -> Rng {
         #[expect(
             clippy::disallowed_methods,
@@ -43,7 +43,7 @@ impl Rng {
     }
 
     /// Derives an independent generator, so that one component's use of randomness does not change
-    /// the sequence that others see.
+    /// the sequence that other components see.
     pub fn fork(&mut self) -> Rng {
         Rng(self.0.fork())
     }

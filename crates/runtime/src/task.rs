@@ -17,7 +17,8 @@ pub fn spawn<T: Send + 'static>(
 /// Permanently lowers the calling thread's scheduling priority to nice 19. Under CPU contention,
 /// the thread gets about 1/70 of the CPU time of a normal thread.
 pub fn lower_priority() {
-    // On other platforms, this would lower the priority of the whole process.
+    // This is Linux-only. On other platforms, the call would lower the priority of the whole
+    // process.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     // If this fails, the thread just keeps its normal priority.
     let _ = rustix::process::setpriority_process(None, 19);

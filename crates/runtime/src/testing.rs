@@ -1,18 +1,18 @@
-//! Injects fsync failures and power failures below code that opens its own files, such as the
-//! storage engines.
+//! Fault injection at the libc level: simulated fsync failures and power failures. It is meant for
+//! code that does its own file I/O instead of using [`Fs`](crate::Fs), such as the storage engines.
 //!
 //! A test binary overrides libc's write and fsync functions with
 //! [`intercept_disk_io!`](crate::intercept_disk_io). For files under the root of a [`FailingDisk`],
-//! an fsync does not reach the real disk. Instead, the pages that would be durable are recorded,
-//! and [`FailingDisk::cut_power`] writes them to another directory.
+//! an fsync does not reach the real disk. Instead, it records which pages would now be durable.
+//! [`FailingDisk::cut_power`] writes the recorded pages to another directory.
 //!
-//! A failed fsync behaves as it does on Linux. Its dirty pages are marked clean without reaching
-//! the disk, so a later fsync skips them unless they are rewritten. Each handle that is open on the
-//! file receives the error once. A file creation, rename or removal becomes durable only when its
-//! directory is fsynced.
+//! A failed fsync behaves as it does on Linux. The file's dirty pages are marked clean without
+//! reaching the disk, so a later fsync skips those pages unless they are rewritten. Each handle
+//! that is open on the file receives the error once. A file creation, rename or removal becomes
+//! durable only when the parent directory is fsynced.
 //!
-//! Code that goes through [`Fs`](crate::Fs) should use [`SimFs`](crate::sim::SimFs) instead, which
-//! does not need a separate test binary.
+//! Tests of code that does use [`Fs`](crate::Fs) should use [`SimFs`](crate::sim::SimFs) instead,
+//! because `SimFs` does not need a separate test binary.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, hash_map},
@@ -88,7 +88,8 @@ struct Disk {
     files: HashMap<u64, Image>,
     /// The entries of each directory as of its last successful fsync, by inode.
     dirs: HashMap<u64, BTreeMap<OsString, Entry>>,
-    /// The handles, as (descriptor, inode), that have yet to receive an earlier fsync error.
+    /// The file handles whose next fsync must report an earlier failure, as (descriptor, inode)
+    /// pairs.
     pending_errors: HashSet<(RawFd, u64)>,
     syncs: u64,
     failing: Option<u64>,
@@ -104,7 +105,8 @@ struct Entry {
 
 /// The simulated on-disk state of a file.
 struct Image {
-    /// Keeps the inode number from being reused, even after the file is removed.
+    /// An open handle that keeps the inode number from being reused, even after the file is
+    /// removed.
     _held: File,
     /// The durable length of the file. `pages` holds its durable contents.
     len: u64,
@@ -135,8 +137,8 @@ impl FailingDisk {
         Ok(FailingDisk { root })
     }
 
-    /// Makes one file or directory fsync fail after `successes` more have succeeded. Later fsyncs
-    /// succeed.
+    /// Injects one fsync failure. The next `successes` file or directory fsyncs succeed, and the
+    /// following fsync fails. Later fsyncs succeed again.
     pub fn fail_sync(&self, successes: u64) {
         self.with(|disk| {
             disk.failing = Some(disk.syncs + successes);
@@ -252,8 +254,8 @@ unsafe fn slice_from_raw<'a>(bytes: *const c_void, len: usize) -> &'a [u8] {
 
 /// Marks the written pages as dirty.
 fn record_write(file: RawFd, offset: u64, written: usize) {
-    // Skip stderr. A panicking thread may already hold the `DISKS` lock, and printing its message
-    // would deadlock.
+    // Skip stderr. A panicking thread may already hold the `DISKS` lock, so printing the panic
+    // message would deadlock.
     if written == 0 || file == libc::STDERR_FILENO {
         return;
     }
@@ -358,7 +360,7 @@ impl Disk {
 }
 
 impl Image {
-    /// Marks all dirty pages as clean. They only become durable if `succeeds` is true.
+    /// Marks all dirty pages as clean. The pages only become durable if `succeeds` is true.
     fn write_back(&mut self, handle: &Path, len: u64, succeeds: bool) -> io::Result<()> {
         let found = pages(&File::open(handle)?)?;
         let touched = std::mem::take(&mut self.touched);
@@ -384,7 +386,7 @@ impl Image {
     fn materialize(&self, path: &Path) -> io::Result<()> {
         let file = File::create(path)?;
         for (number, page) in &self.pages {
-            // Bypass libc, whose overridden `pwrite64` would deadlock on the `DISKS` lock.
+            // Bypass libc, because the overridden `pwrite64` would deadlock on the `DISKS` lock.
             let mut written = 0;
             while written < page.len() {
                 let offset = number * PAGE as u64 + written as u64;

@@ -1,9 +1,9 @@
 //! The system clock.
 //!
-//! On Linux, monotonic time comes from `CLOCK_BOOTTIME`, which keeps advancing during suspend. A
-//! leader that resumes in a suspended VM must see that its lease has expired. `CLOCK_MONOTONIC`
-//! pauses during suspend, so it would let the leader serve stale reads after a new leader has been
-//! elected.
+//! On Linux, monotonic time comes from `CLOCK_BOOTTIME`, which keeps advancing during suspend. When
+//! a suspended VM resumes, a leader on that VM must see that its lease has expired.
+//! `CLOCK_MONOTONIC` pauses during suspend, so it would let the old leader serve stale reads after
+//! a new leader has been elected.
 
 use std::time::{Duration, SystemTime};
 

@@ -69,8 +69,8 @@ impl Fs for RealFs {
     fn lock(&self, path: &Path) -> io::Result<Option<FileLock>> {
         let file = open_or_create(path)?;
         let metadata = file.metadata()?;
-        // On some network file systems, `flock` only excludes other processes. `HELD` excludes
-        // other callers in this process.
+        // On some network file systems, `flock` only excludes other processes. `HELD_LOCKS`
+        // excludes other callers in this process.
         let Some(entry) = HeldEntry::take((metadata.dev(), metadata.ino())) else {
             return Ok(None);
         };
@@ -112,7 +112,8 @@ impl Fs for RealFs {
         }
     }
 
-    // The default implementation opens the file for writing, which fails on read-only media.
+    // Override the default implementation, because it opens the file for writing and so fails on
+    // read-only media.
     fn read(&self, path: &Path) -> io::Result<Option<Vec<u8>>> {
         match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -151,8 +152,9 @@ impl File for RealFile {
     }
 }
 
-/// Returns the capacity and the available bytes of the file system that holds `path`, or zeros if
-/// they are unknown. If `path` does not exist yet, its nearest existing ancestor is used.
+/// Returns the capacity and the available space, in bytes, of the file system that holds `path`.
+/// Returns zeros if the sizes are unknown. If `path` does not exist yet, its nearest existing
+/// ancestor is used.
 pub fn disk_space(path: &Path) -> (u64, u64) {
     let disk = path.ancestors().find_map(|path| rustix::fs::statvfs(or_current_dir(path)).ok());
     disk.map_or((0, 0), |disk| (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
@@ -184,8 +186,8 @@ fn open_or_create(path: &Path) -> io::Result<fs::File> {
         .open(path)
 }
 
-/// Maps the empty path to `.`. The parent of `file.txt` is `""`, which the kernel does not accept
-/// as the current directory.
+/// Maps the empty path to `.`. The parent of a relative path such as `file.txt` is the empty path,
+/// and the kernel does not treat an empty path as the current directory.
 fn or_current_dir(dir: &Path) -> &Path {
     if dir.as_os_str().is_empty() { Path::new(".") } else { dir }
 }
@@ -197,7 +199,7 @@ fn held() -> MutexGuard<'static, BTreeSet<(u64, u64)>> {
     HELD.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// An entry in [`HELD`]. Dropping it removes the entry.
+/// An entry in [`HELD_LOCKS`]. The entry is removed when this guard is dropped.
 struct HeldEntry((u64, u64));
 
 impl HeldEntry {

@@ -1,7 +1,7 @@
 //! The real clock and file system.
 //!
-//! No other module reads the system clocks. Shells access the OS through [`Clock`](crate::Clock)
-//! and [`Fs`](crate::Fs).
+//! No other module reads the system clocks. I/O drivers (shells) access the OS through
+//! [`Clock`](crate::Clock) and [`Fs`](crate::Fs).
 
 mod clock;
 mod fs;

@@ -1,4 +1,4 @@
-//! A simulated clock that only advances when the caller advances it.
+//! A simulated clock that is advanced manually.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},

@@ -1,10 +1,10 @@
 //! An in-memory file system whose crashes preserve only what [`crate::fs`] guarantees.
 //!
-//! [`SimFs::crash`] returns a random state that a power failure could leave right now. It does not
-//! modify the original, so a test can simulate a crash at every point of one run. The fate of
-//! unsynced data is chosen separately for file sectors (`image.rs`) and directory entries. A
-//! creation, rename or removal may be undone until its directory is synced. A rename is always
-//! atomic.
+//! [`SimFs::crash`] returns a random state that a power failure could leave right now. The call
+//! does not modify the original file system, so a test can simulate a crash at every point of one
+//! run. A crash decides separately which unsynced file sectors (`image.rs`) and which unsynced
+//! directory entries survive. A creation, rename or removal may be undone until the parent
+//! directory is synced. A rename is always atomic.
 //!
 //! Tests can inject these faults:
 //!
@@ -33,7 +33,7 @@ pub struct SimFs {
 #[derive(Default)]
 struct Disk {
     state: Mutex<State>,
-    /// Notified when `held` or `syncs_waiting` changes.
+    /// Notified when `holds_syncs` or `syncs_waiting` changes.
     gate: Condvar,
 }
 
@@ -75,7 +75,8 @@ struct NameChange {
 enum Supply {
     #[default]
     Steady,
-    /// This many operations succeed, and the power fails during the next one.
+    /// The power fails after this many more successful operations, during the operation that
+    /// follows.
     CutAfter(u64),
     Off,
 }
@@ -84,8 +85,8 @@ enum Supply {
 #[derive(PartialEq)]
 enum Power {
     On,
-    /// The power fails during this operation. Its effects are applied, but it returns an error and
-    /// may not be durable.
+    /// The power fails during this operation. The operation takes effect in memory but returns an
+    /// error, and its effects may not be durable.
     Failing,
 }
 
@@ -129,8 +130,9 @@ impl SimFs {
         SimFs { disk: Arc::new(Disk { state: Mutex::new(state), gate: Condvar::new() }) }
     }
 
-    /// Makes one file or directory sync fail after `successes` more have succeeded. Later syncs
-    /// succeed, but do not persist the file data that the failed one covered.
+    /// Injects one sync failure. The next `successes` file or directory syncs succeed, and the
+    /// following sync fails. Later syncs succeed again, but do not persist the file data that the
+    /// failed sync covered.
     pub fn fail_sync(&self, successes: u64) {
         self.state().syncs_until_failure = Some(successes);
     }
@@ -155,22 +157,23 @@ impl SimFs {
         self.state().held = true;
     }
 
-    /// Unblocks all held syncs and stops holding new ones.
+    /// Unblocks all syncs that [`hold_syncs`](SimFs::hold_syncs) is blocking, and lets new syncs
+    /// proceed.
     pub fn release_syncs(&self) {
         self.state().held = false;
         self.disk.gate.notify_all();
     }
 
-    /// Blocks until at least one sync is being held.
+    /// Waits until at least one sync is blocked by [`hold_syncs`](SimFs::hold_syncs).
     pub fn wait_for_held_sync(&self) {
         let state = self.state();
         let waited = self.disk.gate.wait_while(state, |state| state.syncs_waiting == 0);
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Lets `operations` more operations succeed, then cuts the power during the next one. After
-    /// that, every file system operation fails, and the test can call [`crash`](SimFs::crash) to
-    /// get the surviving state.
+    /// Lets `operations` more operations succeed, then cuts the power during the next operation.
+    /// All later file system operations fail, and the test can call [`crash`](SimFs::crash) to get
+    /// the surviving state.
     pub fn cut_power_after(&self, operations: u64) {
         self.state().supply = Supply::CutAfter(operations);
     }
@@ -284,8 +287,8 @@ impl State {
 
 impl NameChange {
     fn apply(&self, names: &mut BTreeMap<PathBuf, Entry>) {
-        // When replayed after a crash, the old path may refer to a different file. Only remove it
-        // if it is the same one.
+        // When a crash replays this change, the old path may refer to a different file. Only remove
+        // the path if it still refers to the file that was renamed or removed.
         if let Some(from) = &self.from
             && names.get(from).is_some_and(|entry| entry.is(&self.entry))
         {

@@ -1,17 +1,18 @@
 //! The contents of a simulated file: what readers see, what is durable and what may be on disk.
 //!
-//! After a crash, an unsynced 512-byte sector may hold its last synced contents, any contents
-//! written since, or a torn mix of two of those. The file length is similarly uncertain. A sync
-//! makes durable everything written before it began.
+//! After a crash, an unsynced 512-byte sector may hold its last synced contents, any version
+//! written since, or a torn mix of two versions. The file length is similarly uncertain. A sync
+//! makes all writes durable that were made before the sync began.
 //!
-//! As on Linux, a failed sync marks its pages clean, so a later sync succeeds without writing them.
-//! Their on-disk state stays uncertain until they are rewritten.
+//! As on Linux, a failed sync marks the dirty pages clean, so a later sync succeeds without writing
+//! those pages. Their on-disk state stays uncertain until they are rewritten.
 
 use std::{collections::BTreeMap, io};
 
 use crate::Rng;
 
-/// The size of a disk sector. A crash treats each sector independently and may tear it.
+/// The size of a disk sector. A crash treats each sector independently, and may leave a sector
+/// torn.
 pub(super) const SECTOR: usize = 512;
 
 /// A sequence number that orders writes relative to syncs.
@@ -92,12 +93,12 @@ impl Image {
         Ok(())
     }
 
-    /// Starts a sync. The returned sequence number identifies the writes that it covers.
+    /// Starts a sync. The returned sequence number identifies the writes that the sync covers.
     pub(super) fn begin_sync(&self) -> Sequence {
         Sequence(self.changes)
     }
 
-    /// Completes the sync that started at `began`, making the writes that it covers durable.
+    /// Completes the sync that started at `sync_start`, making all earlier writes durable.
     pub(super) fn finish_sync(&mut self, began: Sequence) {
         if let Some(len) = settle(&mut self.lens, began) {
             self.synced_len = len;
@@ -113,8 +114,8 @@ impl Image {
         });
     }
 
-    /// Fails the sync that started at `began`. Later syncs will not persist the writes that it
-    /// covered.
+    /// Fails the sync that started at `sync_start`. Later syncs will not persist the writes that
+    /// the failed sync covered.
     pub(super) fn fail_sync(&mut self, began: Sequence) {
         for version in self.sectors.values_mut().flatten() {
             version.sync_failed |= version.written <= began;
@@ -209,8 +210,8 @@ impl Image {
     }
 }
 
-/// Removes the versions covered by the sync that started at `began`, and returns the newest of
-/// them, which is now durable. If an earlier sync of that version failed, removes nothing and
+/// Removes the versions that were written before `sync_start`, and returns the newest of them as
+/// the new durable value. If an earlier sync of that newest version failed, removes nothing and
 /// returns `None`.
 fn settle<T: Clone>(versions: &mut Vec<Version<T>>, began: Sequence) -> Option<T> {
     let covered = versions.iter().take_while(|version| version.written <= began).count();
@@ -221,8 +222,8 @@ fn settle<T: Clone>(versions: &mut Vec<Version<T>>, began: Sequence) -> Option<T
     versions.drain(..covered).next_back().map(|version| version.value)
 }
 
-/// Returns `front`, or sometimes a torn sector made of a prefix of `front` and the rest of `back`.
-/// The tear is placed where the two differ, so that it is observable.
+/// Returns either `front`, or at random a torn sector that starts like `front` and ends like
+/// `back`. The tear is placed where the two inputs differ, so that it is observable.
 fn tear(front: &[u8], back: &[u8], rng: &mut Rng) -> Vec<u8> {
     let differs = |&i: &usize| front[i] != back[i];
     match ((0..SECTOR).find(differs), (0..SECTOR).rfind(differs)) {
@@ -234,15 +235,15 @@ fn tear(front: &[u8], back: &[u8], rng: &mut Rng) -> Vec<u8> {
     }
 }
 
-/// How a crash treats unsynced data. It is chosen once per file, so that the all-or-nothing cases
-/// are common.
+/// Determines which unsynced data survives a crash. The mode is chosen once per file instead of per
+/// sector, so that losing everything and losing nothing are both common outcomes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum CrashMode {
     /// No unsynced data reached the disk.
     AllOld,
     /// All unsynced data reached the disk.
     AllNew,
-    /// Each sector or directory change is decided independently.
+    /// Each unsynced sector or directory change survives or is lost independently.
     Mixed,
 }
 
@@ -298,8 +299,8 @@ mod tests {
         );
         let first = |data: &Vec<u8>| (data[0], data[SECTOR - 1], data[SECTOR]);
         let kinds: BTreeSet<_> = states.iter().map(first).collect();
-        // The first sector can be old, new or torn in either direction, independently of the
-        // second.
+        // The first sector can be old, new or torn in either direction, independently of the second
+        // sector.
         for kind in [(b'a', b'a', b'b'), (b'b', b'b', b'a'), (b'b', b'a', b'a'), (b'a', b'b', b'b')]
         {
             assert!(kinds.contains(&kind), "no crash produced {kind:?}");

@@ -1,6 +1,6 @@
 //! Contract tests for [`Fs`], run against both the real and the simulated file system. Further
-//! tests cover the faults that only the simulated one supports: crashes, full disks, and failing or
-//! hanging syncs.
+//! tests cover the faults that only the simulated file system supports: crashes, full disks, and
+//! failing or hanging syncs.
 //!
 //! The crash tests here cover directory entries and whole files. Sector-level tests are in
 //! `sim/image.rs`.
@@ -14,7 +14,8 @@ use std::{
 
 use runtime::{Fs, Rng, real::RealFs, sim::SimFs, task};
 
-/// Generates a test for each named function on both file systems. Each test gets its own directory.
+/// Generates two tests for each named function, one on the real and one on the simulated file
+/// system. Each test gets its own directory.
 macro_rules! on_both {
     ($($name:ident),* $(,)?) => {
         mod real {
@@ -181,8 +182,8 @@ fn lock_held_by_another_process_is_detected() {
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("LOCK");
     let fs = RealFs::new();
-    // The util-linux `flock` command takes the same kind of lock. Its shell prints a line once it
-    // has the lock, and holds it until stdin is closed.
+    // The util-linux `flock` command takes the same kind of lock. The child shell prints a line
+    // once the lock is acquired, and holds the lock until its stdin is closed.
     let mut holder = match std::process::Command::new("flock")
         .args([path.to_str().unwrap(), "-c", "echo held; read line"])
         .stdin(std::process::Stdio::piped())
@@ -309,7 +310,7 @@ fn replace_is_atomic_at_every_crash_point() {
             break;
         }
     }
-    assert_eq!(seen.len(), 2, "both states must occur");
+    assert_eq!(seen.len(), 2, "crashes must produce both the old and the new contents");
 }
 
 #[test]
@@ -349,7 +350,7 @@ fn retried_sync_does_not_persist_data() {
     file.sync().unwrap();
     assert!(
         crashes(&fs).contains(&files([("a", "")])),
-        "a sync after a failed one must not make the data durable"
+        "a retried sync must not make the data of a failed sync durable"
     );
 }
 
