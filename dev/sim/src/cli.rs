@@ -31,7 +31,7 @@ pub(crate) enum Command {
         /// Number of worker threads. Defaults to the number of CPU cores.
         #[arg(long)]
         threads: Option<usize>,
-        /// Number of machines. By default, each seed picks its own.
+        /// Number of machines. By default, each seed determines the number.
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
         machines: Option<u8>,
         /// Name of a mutant (a deliberate bug) to enable.
@@ -54,7 +54,7 @@ pub(crate) enum Command {
         /// Virtual seconds of fault injection. The default depends on the simulation.
         #[arg(long)]
         chaos: Option<u64>,
-        /// Number of machines. By default, the seed determines it.
+        /// Number of machines. By default, the seed determines the number.
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
         machines: Option<u8>,
         /// Name of a mutant (a deliberate bug) to enable.
@@ -72,7 +72,8 @@ pub(crate) enum Command {
         /// Only test mutants whose name contains this string.
         #[arg(long, default_value = "")]
         only: String,
-        /// Index of the first mutant to test. The list wraps around at the end.
+        /// Index of the first mutant to test. After the last mutant, testing wraps around to the
+        /// start of the list.
         #[arg(long, default_value_t = 0)]
         first: usize,
         /// Number of mutants to test. Defaults to all.

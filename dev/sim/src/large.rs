@@ -3,7 +3,7 @@
 //! The scheduler group has three members, and the stores are stubs that only send heartbeats. The
 //! scheduler leader crashes, and some regions lose a replica at the same time. The new leader must
 //! learn about every region, replace the missing replicas and then go idle. The benchmark measures
-//! the memory, CPU time and virtual time that this takes.
+//! the leader's memory usage, and the CPU time and virtual time of the recovery.
 
 use std::{fs, time::Duration};
 
@@ -75,7 +75,7 @@ struct Stores {
     changed: Vec<usize>,
     /// The machine of the scheduler leader.
     leading: MachineId,
-    /// Whether a new leader was elected that the stores have not contacted yet.
+    /// Whether the stores still have to connect to a newly elected scheduler leader.
     has_new_leader: bool,
 }
 
@@ -257,8 +257,8 @@ impl Cluster {
         self.world.start(machine, Member(opened.expect("disk I/O should succeed")), Input::Tick);
     }
 
-    /// Runs the simulation until `condition` holds, and returns the time at which it did. Panics
-    /// after `bound`.
+    /// Runs the simulation until `condition` holds, and returns the virtual time at that point.
+    /// Panics if the condition does not hold within `bound`.
     fn run(&mut self, bound: Time, stage: &str, condition: impl Fn(&Cluster) -> bool) -> Time {
         let end = self.world.now() + bound;
         let mut next_check = self.world.now();
@@ -333,7 +333,7 @@ impl Cluster {
         }
     }
 
-    /// Calls `call` on the scheduler leader. Returns `None` if there is no leader.
+    /// Runs the closure on the scheduler leader's core. Returns `None` if there is no leader.
     fn call<T>(&mut self, call: impl FnOnce(&mut Scheduler, scheduler::Now) -> T) -> Option<T> {
         let leading = self.world.harness.leading;
         let result = self.world.with(leading, |member, context| {

@@ -1,12 +1,12 @@
-//! A deterministic simulator that runs the cores under injected faults, in the style of
-//! FoundationDB.
+//! A deterministic simulator that runs tinykv's cores (its pure state machines) under injected
+//! faults, in the style of FoundationDB.
 //!
 //! A seed determines the configuration of a run ([`swarm`]): the machines with their disks and
-//! clocks, the network, and which faults are injected how often. Events run on a single thread in
-//! virtual time ([`world`]), and a [`nemesis`] injects the faults. The machines run the real cores
-//! on simulated I/O ([`raft`]). The [`checker`]s observe the run and report property violations.
-//! The same seed always produces the same sequence of events, so a failing seed can be replayed and
-//! its trace inspected.
+//! clocks, the network, and the kinds and rates of faults. Events run on a single thread in virtual
+//! time ([`world`]), and a [`nemesis`] injects the faults. The machines run the real cores on
+//! simulated I/O ([`raft`]). The [`checker`]s observe the run and report property violations. The
+//! same seed always produces the same sequence of events, so a failing seed can be replayed and its
+//! trace inspected.
 //!
 //! See docs/internals/simulator.md for how to run the simulator and which properties it checks.
 #![forbid(unsafe_code)]

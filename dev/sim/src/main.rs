@@ -208,8 +208,8 @@ fn bench_schedulers(stores: u64, regions: u64, output: Output) -> bool {
     true
 }
 
-/// Runs the idle benchmark in a child process, so that its memory usage reflects only the Raft
-/// groups.
+/// Runs the idle benchmark in a child process, so that the measured memory usage covers only the
+/// Raft groups.
 #[cfg(not(feature = "marks"))]
 fn idle_in_child(
     kind: Kind,

@@ -1,8 +1,8 @@
 //! The nemesis injects faults at random intervals and later heals them.
 //!
-//! It only knows about machines, links, disks and clocks. A [`View`] tells it about the processes:
-//! which machines host leaders, and which disks may be wiped. The view ensures that no fault
-//! destroys more replicas than a group is designed to tolerate, so any data loss is a bug.
+//! The nemesis only knows about machines, links, disks and clocks. A [`View`] describes the
+//! processes: which machines host leaders, and which disks may be wiped. The view ensures that no
+//! fault destroys more replicas than a group is designed to tolerate, so any data loss is a bug.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -28,7 +28,7 @@ pub enum FaultKind {
     Crash,
     /// One machine loses power during one of its next disk operations.
     CutPower,
-    /// A process is killed. Its writes survive, even without fsync.
+    /// A process is killed. The machine stays up, so even unsynced writes survive.
     Kill,
     /// Several or all machines lose power at once.
     PowerLoss,
@@ -46,14 +46,16 @@ pub enum FaultKind {
     Partition,
     /// A leader is isolated in one or both directions.
     IsolateLeader,
-    /// A newly elected leader is isolated or loses power. This targets the first entry of its term.
+    /// A newly elected leader is isolated or loses power, around the time that it replicates the
+    /// first entry of its term.
     NewLeader,
     /// One link, or the links into one machine, delay all messages for a while.
     Clog,
     /// A process or one of its threads is paused. It receives all queued input when it resumes.
     Freeze,
     /// A leader is paused while a response is in flight to it, and its inbound links are then cut.
-    /// It resumes with stale responses and does not know what happened in the meantime.
+    /// When the leader resumes, it processes the stale response without knowing that it was
+    /// replaced.
     PauseLeader,
     /// A machine's wall clock jumps.
     WallJump,
@@ -67,9 +69,9 @@ pub enum FaultKind {
     FullDisk,
     /// A machine loses its disk and restarts with a new identity.
     Wipe,
-    /// One machine stops receiving the leader's messages. When it campaigns, the leader is isolated
-    /// and all other machines restart, so that they forget that the leader was alive. This tests
-    /// that they still honour the leader's lease.
+    /// One follower stops receiving the leader's messages. When that follower campaigns, the leader
+    /// is isolated and all remaining machines restart, which makes them forget the leader's last
+    /// heartbeat. This fault tests that restarted voters still honour the leader's lease.
     ForceElection,
 }
 
@@ -113,7 +115,7 @@ impl FaultKind {
 pub enum Plan {
     /// Injects a fault of this kind and schedules the next one.
     Inject(FaultKind),
-    /// Isolates a leader in the given direction, or cuts its power.
+    /// Deposes a leader, either by isolating it in the given direction or by cutting its power.
     Depose(MachineId, Side),
     /// Cuts the inbound links of a paused leader.
     BlockInbound(MachineId),
@@ -151,13 +153,14 @@ pub enum NodeEvent {
     Campaigns(MachineId),
 }
 
-/// What the nemesis needs to know about the processes on the machines.
+/// The information that the nemesis needs about the processes on the machines.
 pub struct View {
     /// Machines that host a leader.
     pub leaders: Vec<MachineId>,
     /// Machines whose disk can currently be wiped without losing data.
     pub spare: Vec<MachineId>,
-    /// The scheduler machines. A single-member scheduler cannot be replaced.
+    /// The machines that run scheduler members. If there is only one, it is exempt from long
+    /// outages, because no other member can take over.
     pub schedulers: Range<MachineId>,
 }
 
@@ -200,8 +203,8 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// Creates an inactive nemesis for the faults in `swarm`. Call [`begin`](Nemesis::begin) to
-    /// start it.
+    /// Creates an inactive nemesis for the faults in `swarm`. Call [`start`](Nemesis::start) to
+    /// activate it.
     pub fn new(swarm: &Swarm, timeouts: Timeouts, rng: Rng) -> Nemesis {
         Nemesis {
             rng,
@@ -223,14 +226,15 @@ impl Nemesis {
         }
     }
 
-    /// Notifies the nemesis that `machine` was elected leader. The nemesis may depose it right
-    /// away.
+    /// Notifies the nemesis that `machine` was elected leader. The nemesis may depose the new
+    /// leader right away.
     pub fn elected<N: Node<Action: From<Plan>>>(
         &mut self,
         world: &mut World<N>,
         machine: MachineId,
     ) {
-        // The fault's mean interval is reused as a probability: 1 for up to 0.5 s, and 1/6 for 3 s.
+        // This fault is triggered by elections, so its mean interval is converted to a probability
+        // per election. An interval of up to 0.5 s gives probability 1, and 3 s gives 1/6.
         let Some(every) = self.every.get(&FaultKind::NewLeader).filter(|_| self.active) else {
             return;
         };
@@ -282,7 +286,7 @@ impl Nemesis {
     }
 
     /// Notifies the nemesis of a leader transfer. The nemesis may cut the old leader's inbound
-    /// links so that it misses the outcome.
+    /// links, so that the old leader does not learn the outcome of the transfer.
     pub fn on_transfer_leader<N: Node<Action: From<Plan>>>(
         &mut self,
         world: &mut World<N>,
@@ -294,7 +298,8 @@ impl Nemesis {
         }
     }
 
-    /// Stops injecting faults and heals all active ones. Machines that are down stay down.
+    /// Stops injecting faults and heals all active faults. Machines that are down are not
+    /// restarted.
     pub fn end<N: Node>(&mut self, world: &mut World<N>, swarm: &Swarm) {
         self.active = false;
         world.network.heal();
@@ -308,13 +313,14 @@ impl Nemesis {
         }
     }
 
-    /// Returns true if clients should pause writes. [`FaultKind::ForceElection`] needs this,
-    /// because its candidate receives no entries from the leader and cannot win with a stale log.
+    /// Returns true if clients should pause writes. During [`FaultKind::ForceElection`], the
+    /// candidate receives no entries from the leader. New writes would make the candidate's log
+    /// stale, and it could not win the election.
     pub fn pauses_writes(&self, now: u64) -> bool {
         now < self.writes_paused_until
     }
 
-    /// Performs a scheduled action. The scenario must handle [`Plan::Boot`] itself.
+    /// Performs a scheduled action. The scenario must handle [`NemesisAction::Boot`] itself.
     pub fn act<N: Node<Action: From<Plan>>>(
         &mut self,
         world: &mut World<N>,
@@ -406,7 +412,7 @@ impl Nemesis {
             FaultKind::Copy if view.schedulers.contains(&machine) => return follow_up,
             FaultKind::LongOutage if view.schedulers == (machine..machine + 1) => return follow_up,
             FaultKind::OldDisk if 1 < view.schedulers.len() => return follow_up,
-            // This fault is injected by `elected`.
+            // This fault is injected by `on_elected`.
             FaultKind::NewLeader => return follow_up,
             FaultKind::Crash => crash_and_restart(world, machine, lasts),
             FaultKind::CutPower => {
@@ -421,7 +427,8 @@ impl Nemesis {
                 let share = if self.rng.chance(0.7) { 1.0 } else { 0.6 };
                 for machine in 0..machines {
                     if world.process(machine).is_some() && self.rng.chance(share) {
-                        // Restart the machines either spread out or almost simultaneously.
+                        // Restart the machines either at widely spread times or almost
+                        // simultaneously.
                         let later = if self.rng.chance(0.5) { lasts } else { lasts / 50 + 1 };
                         let delay = self.rng.range(0..=later);
                         crash_and_restart(world, machine, delay);
@@ -472,8 +479,8 @@ impl Nemesis {
                     let other = index(&mut self.rng, machines);
                     world.network.clog(machine, other, until);
                 } else {
-                    // Delay the messages into one machine, usually a leader, so that they arrive in
-                    // a burst.
+                    // Delay the messages to one machine, usually a leader, so that they arrive in a
+                    // burst.
                     let to = leader.filter(|_| self.rng.chance(0.8)).unwrap_or(machine);
                     let share = if self.rng.chance(0.5) { 1.0 } else { 0.6 };
                     for from in 0..machines {
@@ -539,8 +546,8 @@ impl Nemesis {
         world: &mut World<N>,
         machine: MachineId,
     ) {
-        // Pause long enough for the followers to replace the leader, but not so long that it steps
-        // down by itself.
+        // Pause long enough for the followers to elect a new leader, but not so long that the
+        // paused leader steps down as soon as it resumes.
         let timeouts = self.timeouts.leader;
         let lasts = timeouts + self.rng.range(timeouts / 10..=timeouts);
         world.freeze(machine, lasts, FreezeScope::Process);
@@ -573,7 +580,8 @@ impl Nemesis {
                     }
                 }
             }
-            // Split the machines into two groups, cut in one or both directions.
+            // Split the machines into two groups, and cut the links between the groups in one or
+            // both directions.
             _ => {
                 let mut order: Vec<MachineId> = (0..machines).collect();
                 shuffle(&mut self.rng, &mut order);

@@ -10,8 +10,8 @@ thread_local! {
 
 static HOOK: Once = Once::new();
 
-/// Calls `body` and captures panic messages instead of printing them. `body` must catch the unwind
-/// itself.
+/// Calls `body` and captures panic messages instead of printing them. `body` must call
+/// `catch_unwind` itself.
 ///
 /// # Errors
 /// Returns the panic message if `body` caught a panic.

@@ -68,8 +68,8 @@ impl Totals {
         Totals { from, required, ..Totals::default() }
     }
 
-    /// Adds the result of one seed. `busy` is the time it took, and `replay` is the command that
-    /// reproduces it.
+    /// Adds the result of one seed. `busy` is the seed's running time, and `replay` is the command
+    /// that reproduces the run.
     pub fn add(&mut self, run: Run, replay: String, busy: Duration) {
         self.seeds += 1;
         self.busy += busy;

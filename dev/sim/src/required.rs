@@ -4,7 +4,7 @@
 /// Coverage that a sufficiently large batch of seeds must achieve.
 #[derive(Clone, Copy, Debug)]
 pub struct Required {
-    /// The minimum number of seeds for which this requirement applies.
+    /// The requirement applies only to batches with at least this many seeds.
     pub from_seeds: u64,
     /// Coverage probes that must be hit.
     pub marks: &'static [&'static str],

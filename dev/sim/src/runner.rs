@@ -97,8 +97,8 @@ pub(crate) trait Scenario: Sized {
     /// Returns the deadline of the current phase, or `None` once the last phase is complete.
     fn deadline(&self) -> Option<Time>;
 
-    /// Handles an expired deadline. Reports a violation if the phase missed its goal, or starts the
-    /// next phase if it had none.
+    /// Handles the expiry of the current phase's deadline. If the phase had to reach a goal by
+    /// then, reports a violation. If the phase only runs for a fixed time, starts the next phase.
     fn deadline_passed(&mut self) -> Verdict;
 
     /// Runs the final checks.
@@ -223,7 +223,7 @@ pub struct Seeds {
     pub from: u64,
     /// The number of seeds.
     pub count: u64,
-    /// No new seed is started after this much time.
+    /// No new seed is started after this much real time.
     pub time: Option<Duration>,
     /// No new seed is started after this many failures.
     pub failures_max: u64,
@@ -277,7 +277,7 @@ pub struct MutantResult {
     pub name: &'static str,
     /// A description of what the mutant breaks.
     pub breaks: &'static str,
-    /// The number of seeds run until the mutant was caught or the limit was reached.
+    /// The number of seeds that ran before the mutant was caught or the seed limit was reached.
     pub seeds: u64,
     /// The seed that caught the mutant.
     pub caught_by: Option<u64>,
@@ -287,8 +287,8 @@ pub struct MutantResult {
     pub details: Option<String>,
 }
 
-/// Tests each mutant with up to `max_seeds` seeds, starting at `from`. A mutant counts as caught
-/// when a seed fails with it and passes without it.
+/// Tests each mutant with up to `max_seeds` seeds, starting at `from`. A mutant counts as caught if
+/// a seed fails with the mutant enabled and passes with it disabled.
 pub fn mutants<S: Simulation>(
     mutants: &[Mutant],
     from: u64,

@@ -1,10 +1,10 @@
 //! A simulated scheduler process. It runs the real member core and the real log on a simulated disk
-//! and clock, either alone or as part of a group.
+//! and clock, either standalone or as part of a group.
 //!
 //! Callers send a [`CoreRequest`], which calls the core and returns a callback that delivers the
-//! response. The callback is deferred until the log position that the response depends on is
-//! committed. If the machine crashes or the member loses leadership before then, the response is
-//! dropped.
+//! response. Each response depends on a log position, and the callback is deferred until that
+//! position is committed. If the machine crashes or the member loses leadership before then, the
+//! response is dropped.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -27,27 +27,28 @@ use crate::{
 /// The log size in bytes at which the log is replaced by a snapshot.
 const LOG_BYTES: u64 = 4 << 10;
 
-/// The wall clock time at the start of a run, in microseconds since 1970. It is large enough for
-/// clocks to run behind.
+/// The wall clock time at the start of a run, in microseconds since 1970. The value is large enough
+/// that a clock that runs behind still reads a positive time.
 pub(crate) const EPOCH: i64 = 1_000_000_000_000;
 
-/// The probability that a group member pauses between computing a response and checking that it may
-/// still send it.
+/// The probability that a group member pauses after it computes a response and before it checks
+/// that it is still the leader.
 const PAUSE_PROBABILITY: f64 = 0.002;
 
 /// Microseconds until a member learns that its snapshot was not delivered.
 const SNAPSHOT_TIMEOUT: Time = 500_000;
 
-/// A callback that delivers a response once it is safe to do so.
+/// A callback that delivers a response. It runs once the state behind the response is durable.
 pub(crate) type Respond<N> = Box<dyn FnOnce(&mut Context<'_, N>)>;
 
-/// A call into the core. It returns the log position that the response depends on and the callback
-/// that delivers it, or `None` if there is no response.
+/// A call into the core. It returns the log position that must commit before responding, and a
+/// callback that delivers the response. It returns `None` if there is no response.
 pub(crate) type CoreRequest<N> =
     Box<dyn FnOnce(&mut Scheduler, Now) -> Option<(LogPosition, Respond<N>)>>;
 
-/// A membership change request for the leader. It returns the log position that the response
-/// depends on and the callback that delivers it, or `None` if the leader rejects the change.
+/// A membership change request for the leader. It returns the log position that must commit before
+/// responding, and a callback that delivers the response. It returns `None` if the leader rejects
+/// the change.
 pub(crate) type Change<N> =
     Box<dyn FnOnce(&mut Replicated, Now) -> Option<(LogPosition, Respond<N>)>>;
 
@@ -70,7 +71,7 @@ pub(crate) enum Input<N: Node> {
     Envelope(Envelope),
     /// A message to another member was not delivered.
     Undelivered(Box<Message>),
-    /// A snapshot was delivered to the member with this id.
+    /// A snapshot was delivered to the member with this ID.
     SnapshotSent(u64),
     /// Another member reports that this member was removed from the group.
     Removed,
@@ -114,8 +115,8 @@ impl<N: Node> From<(MachineId, Envelope)> for Input<N> {
 }
 
 impl<N: Node> Input<N> {
-    /// Returns the input that notifies the sender that this input was not delivered, if the sender
-    /// needs one.
+    /// Converts an undeliverable input into a failure notification for its sender. Returns `None`
+    /// if the sender does not need to be notified.
     pub(crate) fn undelivered(self) -> Option<Input<N>> {
         match self {
             Input::Envelope(envelope) => Some(Input::Undelivered(envelope.message)),
@@ -134,7 +135,8 @@ pub(crate) trait SchedulerEnv: Node {
         member as MachineId - 1
     }
 
-    /// Returns true once fault injection has ended, after which members no longer pause.
+    /// Returns true once fault injection has ended. From then on, members no longer pause before
+    /// responding.
     fn faults_ended(_outside: &Self::Harness) -> bool {
         false
     }
@@ -149,7 +151,7 @@ pub(crate) struct SchedulerProcess<N: Node> {
     member: Replicated,
     storage: Storage,
     in_flight: Option<InFlight>,
-    /// Deferred responses that depend on uncommitted log positions.
+    /// Responses that wait for their log position to commit.
     deferred: Vec<(LogPosition, Respond<N>)>,
     /// Whether the member was serving requests at the last check.
     serves: bool,
@@ -157,7 +159,8 @@ pub(crate) struct SchedulerProcess<N: Node> {
     generation: u64,
 }
 
-/// An in-flight disk task. The write may take effect long before its completion is reported.
+/// An in-flight disk task. The write is performed either when the task starts or when its
+/// completion is reported, so that a crash in between can leave it done or not done.
 enum InFlight {
     Begun(Task),
     Done(TaskResult),
@@ -207,7 +210,7 @@ fn now_of<N: Node>(context: &Context<'_, N>) -> Now {
     now(context.monotonic(), context.wall())
 }
 
-/// Returns the descriptor of the initial member with the given id.
+/// Returns the descriptor of the initial member with the given ID.
 pub(crate) fn first_member(id: u64) -> Member {
     Member { id, name: format!("s{id}"), address: format!("scheduler-{id}") }
 }
@@ -281,7 +284,7 @@ where
         after <= self.member.committed()
     }
 
-    /// Handles an input. An error means that the process must exit, because its disk failed or the
+    /// Handles an input. Returns an error if the process must exit, because its disk failed or the
     /// member was removed.
     pub(crate) fn handle(&mut self, input: Input<N>, context: &mut Context<'_, N>) -> Result<()> {
         let now = now_of(context);
@@ -401,7 +404,7 @@ where
 
     /// Transfers leadership to another member, if there is one.
     pub(crate) fn transfer_leader(&mut self, context: &mut Context<'_, N>) -> Result<()> {
-        // The transfer is rejected if this member is not the leader.
+        // Ignore the error that is returned if this member is not the leader.
         let _ = self.member.transfer_leader(now_of(context), None);
         self.advance(context)
     }

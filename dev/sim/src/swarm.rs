@@ -2,8 +2,8 @@
 //! the kinds and intensities of faults.
 //!
 //! Each class of faults is disabled in about half of the seeds (swarm testing, Groce et al., 2012).
-//! With all faults enabled at once, a run makes little progress. With only a few, it gets far
-//! enough to hit bugs. Intensities are sampled log-uniformly, so they are usually mild and
+//! With all faults enabled at once, a run makes little progress. With only a few faults, a run gets
+//! far enough to hit bugs. Intensities are sampled log-uniformly, so they are usually mild and
 //! occasionally severe.
 
 use crate::{
@@ -16,7 +16,7 @@ use runtime::Rng;
 /// One second in microseconds.
 pub const SECOND: u64 = 1_000_000;
 
-/// A fault kind with the minimum and maximum of its mean injection interval, in seconds.
+/// A fault kind and the range, in seconds, from which its mean injection interval is sampled.
 pub type Fault = (FaultKind, f64, f64);
 
 /// The configuration of one run.
@@ -117,7 +117,7 @@ fn maybe(rng: &mut Rng, low: f64, high: f64) -> f64 {
 /// Samples a clock such that no clock runs more than `drift_percent` faster than another.
 fn clock(rng: &mut Rng, drift_percent: u32) -> MachineClock {
     let drift = u64::from(drift_percent) * 10_000;
-    // Favour the extremes, because they expose incorrect bounds.
+    // Favour the minimum and maximum drift, because extreme values expose incorrect drift bounds.
     let rate = match rng.range(0..3) {
         0 => 0,
         1 => drift,
@@ -148,7 +148,7 @@ mod tests {
                 .iter()
                 .filter(|swarm| swarm.faults.iter().any(|fault| fault.0 == kind))
                 .count();
-            assert!((60..240).contains(&with), "{kind:?}: {with}");
+            assert!((60..240).contains(&with), "{kind:?} is enabled in {with} of 300 seeds");
         }
         assert_eq!(Swarm::sample(Seed(7), None, FAULTS), Swarm::sample(Seed(7), None, FAULTS));
     }

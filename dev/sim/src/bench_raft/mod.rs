@@ -1,10 +1,11 @@
-//! Benchmarks our Raft core against raft-rs 0.7 in a single process. Both use a three-node group,
-//! the same entries and in-memory storage. Messages are passed without serialization.
+//! Benchmarks our Raft core against raft-rs 0.7 in a single process. Both implementations use a
+//! three-node group, the same entries and in-memory storage. Messages are passed without
+//! serialization.
 //!
-//! Each implementation is driven as its documentation recommends, by the loop that a store would
-//! use: propose, take each Ready, persist it to memory, send messages and apply entries, until the
-//! group is idle. The variants are interleaved within each round, and each reported ratio is the
-//! median of the per-round ratios. Background load therefore affects all variants equally.
+//! Each implementation is driven as its documentation recommends. The loop resembles a store's: it
+//! proposes, takes each Ready, persists the Ready to memory, sends messages and applies entries,
+//! until the group is idle. The variants are interleaved within each round, and each reported ratio
+//! is the median of the per-round ratios. Background load therefore affects all variants equally.
 
 mod idle;
 mod ours;
@@ -70,7 +71,7 @@ pub struct Speed {
 pub struct IdleComparison {
     /// The number of three-node groups.
     pub groups: usize,
-    /// Our time per group and tick, relative to raft-rs.
+    /// Our time per tick of one group, relative to raft-rs.
     pub time_ratio: f64,
     /// The result for our core.
     pub ours: IdleResult,
@@ -86,7 +87,8 @@ struct Variant {
     messages: f64,
 }
 
-/// Runs the benchmark for `rounds` rounds. `idle` measures the given number of idle groups.
+/// Runs the benchmark for `rounds` rounds. The `idle` callback measures the cost of a given number
+/// of idle groups.
 pub fn compare(rounds: usize, idle: impl Fn(Kind, usize) -> IdleResult) -> Comparison {
     let clock = RealClock::new();
     let mut variants = Vec::new();

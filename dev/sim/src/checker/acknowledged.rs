@@ -1,5 +1,5 @@
-//! Checks that responses to clients stay true. An acknowledged proposal must remain committed at
-//! the reported index, and a proposal that was reported lost must never be committed.
+//! Checks that the outcomes reported to clients are final. An acknowledged proposal must remain
+//! committed at the reported index, and a proposal that was reported lost must never be committed.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,7 @@ impl Acknowledged {
     }
 
     /// Checks the reported outcomes against the final committed log, which ends at index `last`.
-    /// `id_at` returns the proposal at an index, if any.
+    /// `id_at` returns the ID of the proposal at an index, if any.
     ///
     /// # Errors
     /// Returns a violation if an acknowledged proposal is missing from the log, or if the log
@@ -61,8 +61,7 @@ impl Acknowledged {
             let actual = id_at(*index);
             if last < *index || actual != Some(*id) {
                 let details = format!(
-                    "proposal {id} was acknowledged at index {index}, but the log has {actual:?} \
-                     there"
+                    "proposal {id} was acknowledged at index {index}, but that index holds proposal {actual:?}"
                 );
                 return Err(Violation::new("acknowledged proposals are durable", details));
             }

@@ -30,13 +30,13 @@ impl Applied {
     pub fn applies(&mut self, peer: u64, index: u64, fingerprint: u64) -> Verdict {
         let before = self.peers.insert(peer, index);
         if before != Some(index.wrapping_sub(1)) {
-            let details = format!("peer {peer} applied index {index} after {before:?}");
+            let details = format!("peer {peer} applied index {index}, but its previous applied index was {before:?}");
             return Err(Violation::new("entries are applied in order", details));
         }
         self.compare(peer, index, fingerprint)
     }
 
-    /// Returns the state fingerprint at `index`, if any peer has reached it.
+    /// Returns the state fingerprint at `index`, if any peer has applied that index.
     pub fn state(&self, index: u64) -> Option<u64> {
         self.states.get(&index).copied()
     }

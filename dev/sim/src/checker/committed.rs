@@ -2,8 +2,8 @@
 //! committed entries.
 //!
 //! An entry counts as committed as soon as any peer reports it as committed. The commit happened in
-//! that peer's current term or earlier, so the leader of any later term must have the entry (leader
-//! completeness). A stale leader of an earlier term is not required to have it.
+//! the reporting peer's current term or earlier, so the leader of any later term must have the
+//! entry (leader completeness). A stale leader of an earlier term does not need to have the entry.
 
 use super::{Verdict, Violation};
 
@@ -25,13 +25,13 @@ pub struct Entry {
 pub struct Committed {
     /// The index before the first tracked entry.
     before: u64,
-    /// The entry with index `i` is stored at `i - before - 1`. There are no gaps, because peers
-    /// commit in order.
+    /// The entry with index `i` is stored at offset `i - base_index - 1`. There are no gaps,
+    /// because peers commit in order.
     entries: Vec<Entry>,
 }
 
 impl Committed {
-    /// Creates a checker for a log that starts at index `before + 1`.
+    /// Creates a checker for a log that starts at index `base_index + 1`.
     pub fn after(before: u64) -> Committed {
         Committed { before, entries: Vec::new() }
     }
@@ -51,13 +51,13 @@ impl Committed {
     }
 
     /// Forgets all entries from `index` on. This models the permanent loss of every replica that
-    /// had them.
+    /// stored those entries.
     pub fn forget_from(&mut self, index: u64) {
         self.entries.truncate(self.offset(index).unwrap_or_default());
     }
 
-    /// Records that `peer`, while in term `known_in`, committed the entry with the given index,
-    /// term and fingerprint.
+    /// Records that `peer`, while in term `reported_term`, committed the entry with the given
+    /// index, term and fingerprint.
     ///
     /// # Errors
     /// Returns a violation if a different entry was committed at that index, or if the commit
@@ -92,8 +92,8 @@ impl Committed {
         Err(Violation::new("committed entries match", details))
     }
 
-    /// Checks the log of `peer`, the leader in `term`. Its log starts after index `before`, and
-    /// `term_at` returns the term of each entry.
+    /// Checks that the log of `peer`, the leader in `term`, contains all committed entries. The log
+    /// starts after `base_index`, and `term_at` returns the term of each entry.
     ///
     /// # Errors
     /// Returns a violation if an entry that was committed in an earlier term is missing or was
@@ -112,8 +112,7 @@ impl Committed {
             let has = term_at(index);
             if has != Some(entry.term) {
                 let details = format!(
-                    "peer {peer}, the leader in term {term}, has term {has:?} at index {index}, \
-                     but an entry of term {} was committed there by term {}",
+                    "peer {peer}, the leader in term {term}, has an entry of term {has:?} at index {index}, but an entry of term {} was committed at that index no later than term {}",
                     entry.term, entry.known_in
                 );
                 return Err(Violation::new("leader completeness", details));
@@ -169,8 +168,8 @@ mod tests {
         committed.leads(2, 5, 0, log(&[1, 2, 4])).unwrap();
         assert!(committed.leads(2, 5, 0, log(&[1, 2])).is_err());
         assert!(committed.leads(2, 5, 0, log(&[1, 3, 4])).is_err());
-        // Only leaders from term 5 on need the entry committed in term 4. Entries covered by a
-        // snapshot are not checked.
+        // The entry committed in term 4 is only required of leaders in term 5 or later. Entries
+        // covered by a snapshot are not checked.
         committed.leads(2, 4, 0, log(&[1, 2])).unwrap();
         committed.leads(2, 5, 2, log(&[9, 9, 4])).unwrap();
     }

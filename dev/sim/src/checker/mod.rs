@@ -1,8 +1,8 @@
-//! Checkers for Raft's safety properties, one per file. A checker is fed events and reports a
-//! violation when they are inconsistent.
+//! Checkers for Raft's safety properties, one per file. A checker receives events and reports a
+//! violation if the events are inconsistent.
 //!
 //! Checkers are independent of the simulated world and of the Raft implementation. They only see
-//! peer ids, terms, indexes, fingerprints and timestamps. They can therefore be unit tested with
+//! peer IDs, terms, indexes, fingerprints and timestamps. They can therefore be unit tested with
 //! hand-made violations and reused for any implementation.
 
 pub mod acknowledged;

@@ -11,7 +11,7 @@ use super::{Verdict, Violation};
 pub struct PeerIndexes {
     /// The current term.
     pub term: u64,
-    /// The peer voted for in this term, or 0 for none.
+    /// The candidate that the peer voted for in this term, or 0 for none.
     pub vote: u64,
     /// The index up to which the log was compacted.
     pub truncated: u64,
@@ -27,7 +27,7 @@ pub struct PeerIndexes {
 #[derive(Clone, Debug, Default)]
 pub struct Order {
     now: PeerIndexes,
-    /// The state last reported as durable, which a restart must recover.
+    /// The state that was last reported as durable. A restart must recover this state.
     durable: PeerIndexes,
 }
 

@@ -1,10 +1,13 @@
 //! Checks linearizability of registers that are backed by a replicated log.
 //!
 //! The log fixes the order of writes, so no search is needed. Every response reveals a log
-//! position: that of the write itself, or that of the value that was read. The history is
-//! linearizable if each read returns a value at or after the highest position observed before the
-//! read began, and each write commits strictly after the highest position observed before the write
-//! began.
+//! position. A write response reveals the position of the write, and a read response reveals the
+//! position of the value that was read. The history is linearizable if two conditions hold for each
+//! register:
+//!
+//! - A read returns a value at or after the highest position that was observed before the read
+//!   began.
+//! - A write commits strictly after the highest position that was observed before the write began.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +19,11 @@ pub struct Registers {
     /// The highest log position observed in any response, per register. Registers start out empty,
     /// at position 0.
     observed: BTreeMap<u64, u64>,
-    /// Pending writes by value. Each has its register and the position that had been observed when
-    /// it began.
+    /// Pending writes, keyed by value. Each entry holds the register and its highest observed
+    /// position when the write began.
     writes: BTreeMap<u64, (u64, u64)>,
-    /// Pending reads by id. Each has its register and the position that had been observed when it
-    /// began.
+    /// Pending reads, keyed by ID. Each entry holds the register and its highest observed position
+    /// when the read began.
     reads: BTreeMap<u64, (u64, u64)>,
     /// The register and log position of each committed value.
     positions: BTreeMap<u64, (u64, u64)>,
@@ -51,8 +54,8 @@ impl Registers {
     /// Records that the write of `value` was committed at `position`.
     ///
     /// # Errors
-    /// Returns a violation if no such write is pending, or if that position or a later one was
-    /// observed before the write began.
+    /// Returns a violation if no write of `value` is pending, or if `position` or a later position
+    /// was observed before the write began.
     pub fn committed(&mut self, value: u64, position: u64) -> Verdict {
         let Some((register, observed)) = self.writes.remove(&value) else {
             let details = format!(

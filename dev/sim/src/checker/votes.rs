@@ -1,7 +1,7 @@
 //! Checks that a peer votes for at most one candidate per term, even across restarts.
 //!
-//! Only votes that were sent to another peer count. If a restart loses a vote, the checker notices
-//! when the peer sends a second one.
+//! Only votes that were sent to another peer count. If a restart loses a vote, the checker detects
+//! the loss when the peer votes for a different candidate in the same term.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Faults and admin operations for the modelled cluster.
 //!
-//! No fault destroys a quorum: a machine is only killed if every region keeps its quorum without
-//! it. A region that loses its quorum therefore indicates a scheduler bug.
+//! No fault causes quorum loss, because a machine is only killed if every region keeps its quorum
+//! without that machine. A region that loses its quorum therefore indicates a scheduler bug.
 
 use std::time::Duration;
 
@@ -38,8 +38,8 @@ impl Cluster {
         }
     }
 
-    /// Ends the chaos phase. Heals partitions and adds stores until there are enough. Permanently
-    /// failed machines stay down.
+    /// Ends the chaos phase. Heals partitions, and adds stores until every replica can be placed.
+    /// Permanently failed machines stay down.
     pub(crate) fn end_chaos(&mut self) {
         for machine in self.machines.values_mut() {
             machine.cut_off_until = self.now;
@@ -82,7 +82,7 @@ impl Cluster {
     fn add_store(&mut self) {
         let Response { value, after } = self.call(|core, _| core.alloc_id(1)).unwrap();
         let id = StoreId(value.first);
-        // A store cannot start until its id is durable.
+        // A store cannot start until the allocation of its ID is durable.
         if !self.is_durable(after) {
             self.make_durable();
         }
@@ -220,8 +220,8 @@ impl Cluster {
         let _ = self.call(|core, _| core.alloc_id(count)).unwrap();
     }
 
-    /// Exhausts the id window, stalls the disk and crashes the scheduler, so that the ids it
-    /// allocates for the new store's peers are not yet durable.
+    /// Adds a store, exhausts the ID window, stalls the disk and then crashes the scheduler. At the
+    /// time of the crash, the IDs allocated for the new store's peers are not yet durable.
     fn crash_with_new_ids(&mut self) {
         self.join();
         let id = self.call(|core, _| core.alloc_id(1)).unwrap().value.last;
@@ -247,9 +247,9 @@ impl Cluster {
         }
     }
 
-    /// Sets up the worst case for replica removal. Of a region's five replicas, two are
-    /// disconnected and a third is being decommissioned. The replica count is then lowered to
-    /// three.
+    /// Sets up the worst case for replica removal. Two of a region's five replicas are
+    /// disconnected, and a third is on a store that is being decommissioned. The replica count is
+    /// then lowered to three.
     pub(crate) fn squeeze(&mut self) {
         let full = |group: &Group| group.voters() == 5;
         let Some(group) = self.groups.values().find(|group| full(group)) else {
@@ -257,7 +257,7 @@ impl Cluster {
             (0..missing).for_each(|_| self.add_store());
             self.set_max_replicas(5);
             self.make_durable();
-            // Retry later, when a region may have five voters.
+            // Retry later, after the scheduler has had time to give a region five voters.
             self.after(4 * MINUTE, Event::Squeeze);
             return;
         };

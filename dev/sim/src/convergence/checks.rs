@@ -22,11 +22,11 @@ impl Cluster {
     /// Records what `id` is used for, and asserts that it is not used for anything else.
     pub(crate) fn use_id(&mut self, id: u64, usage: String) {
         if let Some(other) = self.used_ids.insert(id, usage.clone()) {
-            assert_eq!(other, usage, "id {id} was allocated twice");
+            assert_eq!(other, usage, "ID {id} was allocated twice");
         }
     }
 
-    /// Records the ids in an outgoing scheduler response.
+    /// Records the IDs in an outgoing scheduler response.
     pub(crate) fn note_ids(&mut self, event: &Event) {
         match event {
             Event::Order(order) => {
@@ -95,11 +95,11 @@ impl Cluster {
         };
         let had = group.has_majority(seems_available);
         let has = changed.has_majority(seems_available);
-        assert!(!had || has, "step costs the region its quorum: {order:?}, {group:?}");
+        assert!(!had || has, "step causes quorum loss: {order:?}, {group:?}");
     }
 
     /// Asserts that a running operator is cancelled when a heartbeat shows that its region was
-    /// split or externally reconfigured.
+    /// split, or had a conf change that the scheduler did not request.
     pub(crate) fn check_operator_after(
         &self,
         before: Option<OperatorInfo>,
@@ -149,14 +149,15 @@ impl Cluster {
             );
             *known = epoch;
         }
-        // Without merges, the version of the region that contains a key never decreases.
+        // This simulation has no merges, so the version of the region that contains a given key
+        // never decreases.
         for group in self.groups.values() {
             let key = &group.info.region.range.start;
             let Some(found) = self.scheduler().get_region(key).unwrap().value else { continue };
             let version = found.region.epoch.version;
             assert!(
                 version <= group.info.region.epoch.version,
-                "scheduler's version is ahead of the region: {found:?}"
+                "scheduler has a newer region version than the region itself: {found:?}"
             );
             let known = self.known_versions.entry(key.clone()).or_insert(version);
             assert!(
@@ -190,8 +191,9 @@ impl Cluster {
         }
     }
 
-    /// Asserts that a replica is only replaced as down after its store has missed heartbeats for
-    /// long enough. Each operator is checked once, when it first appears.
+    /// Asserts that a `replace-down-replica` operator is only created after the replica's store has
+    /// missed heartbeats for `MAX_STORE_DOWN_TIME`. Each operator is checked once, when it first
+    /// appears.
     fn check_replacement(&mut self, operator: &OperatorInfo) {
         let (Some(Step::AddLearner { peer: new }), Some(Step::RemovePeer { peer: gone })) =
             (operator.steps.first(), operator.steps.last())
@@ -296,7 +298,8 @@ impl Cluster {
         self.unbalanced(&in_service)
     }
 
-    /// Describes a peer move or leader transfer that the balancing rules still require, if any.
+    /// Describes a peer move or leader transfer that is still needed to balance the stores. Returns
+    /// `None` if they are balanced.
     fn unbalanced(&self, in_service: &[StoreId]) -> Option<String> {
         const REGION_WEIGHT_MIN: u64 = types::limits::REGION_WEIGHT_MIN;
         let weight = |group: &Group| group.info.approximate_size.max(REGION_WEIGHT_MIN);

@@ -1,6 +1,6 @@
 //! A model of the cluster around the scheduler: the stores, the true state of the regions, and a
-//! network that drops and delays messages. Only the scheduler is real, and it runs on the world's
-//! only machine.
+//! network that drops and delays messages. Only the scheduler is real, and it runs on the only
+//! machine of the simulated world.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,8 +39,8 @@ const CLUSTER: ClusterId = ClusterId(7);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Machine {
     pub(crate) died: Option<Duration>,
-    /// The start of the current outage. Brief recoveries do not reset it, because reports of the
-    /// outage may still be in flight.
+    /// The start of the current outage. A brief recovery does not reset this time, because reports
+    /// of the outage may still be in flight.
     missed_since: Option<Duration>,
     back_since: Duration,
     /// The store is partitioned from the scheduler until this time.
@@ -52,8 +52,8 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Returns the earliest time since which the scheduler may consider the store missing, or `now`
-    /// if it is healthy.
+    /// Returns the earliest time from which the scheduler may count the store as missing. Returns
+    /// `now` if the store is healthy.
     pub(crate) fn missed_since(&self, now: Duration) -> Duration {
         let is_back = self.is_alive() && self.back_since + 90 * SECOND < now;
         self.missed_since.filter(|_| !is_back).unwrap_or(now)
@@ -93,11 +93,12 @@ pub(crate) struct Cluster {
     pub(crate) rng: Rng,
     pub(crate) now: Duration,
     pub(crate) max_replicas: usize,
-    /// Earlier replica counts, each with the time until which running operators may still use it.
+    /// Earlier values of `max_replicas`, each with the time until which running operators may still
+    /// use that value.
     pub(crate) former_replicas: Vec<(usize, Duration)>,
     pub(crate) machines: BTreeMap<StoreId, Machine>,
     pub(crate) groups: BTreeMap<RegionId, Group>,
-    /// All ids in use, each with a description of its owner.
+    /// All IDs in use, each with a description of what it identifies.
     pub(crate) used_ids: BTreeMap<u64, String>,
     /// The highest epoch that the scheduler has reported for each region.
     pub(crate) known_epochs: BTreeMap<RegionId, RegionEpoch>,
@@ -165,7 +166,7 @@ impl Cluster {
         result.expect("scheduler should be running").expect("disk I/O should succeed")
     }
 
-    /// Returns the first id beyond the recorded id window.
+    /// Returns the first ID beyond the scheduler's reserved ID window.
     pub(crate) fn id_window_end(&self) -> u64 {
         let window = |record: Record| match record {
             Record::IdWindow { end } => Some(end),
@@ -296,7 +297,8 @@ impl Cluster {
         self.after(SECOND, Event::Tick);
     }
 
-    /// Flushes the scheduler's pending writes and sends the responses that were waiting for them.
+    /// Flushes the scheduler's pending writes, and sends the responses that were waiting for those
+    /// writes.
     pub(crate) fn make_durable(&mut self) {
         let flushed = self.world.with(SCHEDULER, |member, context| member.0.flush(context));
         flushed.expect("scheduler should be running").expect("disk I/O should succeed");
@@ -440,8 +442,8 @@ impl Cluster {
         group.has_majority(|peer| self.is_available(group, peer))
     }
 
-    /// Executes an operator step on the region's leader. The step is ignored if its epoch or leader
-    /// is stale.
+    /// Executes an operator step on the region's leader. The step is ignored if it names a stale
+    /// epoch or a former leader.
     fn execute(&mut self, order: &DispatchedStep) {
         let Some(group) = self.groups.get(&order.region) else { return };
         let is_leader = group.info.leader.is_some_and(|leader| leader.id == order.leader.id);
@@ -464,8 +466,8 @@ impl Cluster {
             count("transfers");
         }
         let new = changed.settle(self.now);
-        // Unlike the scheduler, the leader knows which peers are responding right now. It rejects a
-        // step that would lose the quorum.
+        // Unlike the scheduler, the leader knows which peers are responding right now, so it
+        // rejects a step that would cause quorum loss.
         if !self.has_majority(&changed) {
             count("orders that a leader refused for its majority");
             return;
@@ -498,7 +500,7 @@ impl Cluster {
         if group.info.leader.is_some_and(|leader| self.machines[&leader.store_id].is_alive()) {
             return;
         }
-        assert!(self.has_majority(group), "{region} has lost its majority: {group:?}");
+        assert!(self.has_majority(group), "region {region} has lost its quorum: {group:?}");
         let candidates: Vec<Peer> = group
             .peers()
             .iter()

@@ -1,4 +1,4 @@
-//! A model of a region's Raft group: its peers and how far each has caught up.
+//! A model of a region's Raft group: its peers and their replication progress.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +8,7 @@ use std::{
 use scheduler::RegionInfo;
 use types::{Peer, PeerId, PeerRole, StoreId};
 
-/// The true state of a region, from which its heartbeats are generated.
+/// The true state of a region. The region's heartbeats are generated from this state.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub(crate) info: RegionInfo,
@@ -58,8 +58,8 @@ impl Group {
         self.peers().iter().any(|peer| joint.contains(&peer.role))
     }
 
-    /// Builds the region heartbeat at `now`. `died` returns the time at which a store died, or
-    /// `None` if it is alive.
+    /// Builds the region heartbeat at `now`. `died_at` returns the time at which a store died, or
+    /// `None` if the store is alive.
     pub(crate) fn report(
         &self,
         now: Duration,

@@ -3,7 +3,7 @@
 //! Stores join, crash, restart and are decommissioned. Heartbeats and operator steps are lost,
 //! delayed and reordered, and the scheduler itself is restarted. In the end, every region must have
 //! all its replicas on live stores, the stores must be balanced, and scheduling must stop.
-//! Throughout the run, the scheduler must never cost a region its quorum, never allocate an id
+//! Throughout the run, the scheduler must never cause a region to lose quorum, never allocate an ID
 //! twice, and never show any of the bugs in `scheduler::MUTANTS`.
 //!
 //! Because regions are only modelled, an hour of virtual time takes less than a second. The `store`
@@ -54,14 +54,14 @@ impl Node for Member {
     }
 }
 
-/// No hooks are needed: [`Cluster`] collects operator steps on its own ticks, and there are no
-/// other members.
+/// This simulation needs no hooks. [`Cluster`] collects operator steps on its own ticks, and the
+/// scheduler has a single member.
 impl SchedulerEnv for Member {}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Chaos,
-    /// Faults have stopped. Waits for the cluster to converge.
+    /// Faults have stopped, and the scenario waits for the cluster to converge.
     Converging,
     /// The cluster has converged, but earlier messages may still be in flight.
     Settled,

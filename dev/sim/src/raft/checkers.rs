@@ -75,7 +75,8 @@ impl Checkers {
         self.registers.responses()
     }
 
-    /// Returns the durable commit index of `peer`, which it will recover after any restart.
+    /// Returns the durable commit index of `peer`. The peer recovers at least this index after any
+    /// restart.
     pub(crate) fn durable_commit(&self, peer: u64) -> u64 {
         self.orders.get(&peer).map_or(0, |order| order.durable().committed)
     }

@@ -9,7 +9,7 @@ use types::codec::{DecodeError, Reader, Writer};
 
 use crate::hash::{fingerprint, mix};
 
-/// A register write. Its value is unique within a run and also serves as the write's id.
+/// A register write. Its value is unique within a run and also serves as the write's ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Command {
     /// The register to write.
@@ -56,8 +56,8 @@ pub(crate) fn entry_fingerprint(entry: &Entry) -> u64 {
     mix(fingerprint(&entry.data) ^ kind)
 }
 
-/// The initial log index and term of a group. Starting above 0 forces later members to join via a
-/// snapshot, which is the only way to learn the initial configuration.
+/// The initial log index and term of a group. Because the log starts above index 0, members that
+/// are added later must join via a snapshot. Only a snapshot carries the initial configuration.
 pub(crate) const INITIAL_POSITION: (u64, u64) = (5, 5);
 
 /// The state of the replicated state machine.

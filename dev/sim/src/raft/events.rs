@@ -47,12 +47,12 @@ impl From<(MachineId, Message)> for Input {
 /// A client or admin request.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
-    /// A batch of writes, each with its padding. The batch is proposed atomically, but each write
-    /// gets its own response.
+    /// A batch of writes, each with its padding length in bytes. The batch is proposed atomically,
+    /// but each write gets its own response.
     Write(Vec<(Command, usize)>),
     /// A linearizable read of a register.
     Read {
-        /// The unique id of the read.
+        /// The unique ID of the read.
         id: u64,
         /// The register to read.
         key: u64,
@@ -80,7 +80,7 @@ pub(crate) enum Report {
     Campaigns,
     /// The peer sent a heartbeat response to `leader`.
     Confirms { leader: u64 },
-    /// The peer committed an entry while in term `known_in`.
+    /// The peer committed an entry while in term `reported_term`.
     Committed { peer: u64, known_in: u64, entry: Entry },
     /// The peer applied an entry.
     Applied { peer: u64, index: u64, fingerprint: u64 },

@@ -68,15 +68,15 @@ struct MachineState {
     dead: bool,
     /// Whether the machine's current peer has ever been a member of the group.
     was_member: bool,
-    /// The term in which the machine believes it is the leader.
+    /// The term in which the machine's peer believes that it is the leader, if any.
     leads_in: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Phase {
     Chaos,
-    /// A write and a read with ids above `from` must succeed. `written` and `read` record whether
-    /// they have.
+    /// One write and one read with IDs above `after_id` must succeed. `written` and `read` record
+    /// which of the two has succeeded so far.
     Quorum {
         from: u64,
         written: bool,
@@ -101,7 +101,7 @@ pub struct RaftGroup {
     phase: Phase,
     /// The time by which the current phase must reach its goal.
     deadline: u64,
-    /// The id of the most recent write or read.
+    /// The ID of the most recent write or read.
     operations: u64,
 }
 
@@ -317,7 +317,7 @@ impl Scenario for RaftGroup {
 }
 
 impl RaftGroup {
-    /// Schedules the next action of this kind, unless the current phase has none.
+    /// Schedules the next action of this kind, unless the action is disabled in the current phase.
     fn reschedule(&mut self, action: Action) {
         if let Some(mean) = self.mean_interval(&action) {
             let delay = exponential(&mut self.rng, mean) + 1;
@@ -326,7 +326,7 @@ impl RaftGroup {
     }
 
     /// Returns the mean interval between actions of this kind in microseconds, or `None` if the
-    /// current phase has none.
+    /// action is disabled in the current phase.
     fn mean_interval(&self, action: &Action) -> Option<u64> {
         match action {
             Action::Fault(_) => None,
@@ -362,13 +362,13 @@ impl RaftGroup {
         let rng = self.world.fork_rng(machine);
         let peer = peer_id(machine, slot.disk);
         let process = RaftNode::new(peer, &self.options, found, rng).map_err(|error| {
-            Violation::new("node restarts from its log", format!("{peer}: {error}"))
+            Violation::new("node restarts from its log", format!("peer {peer}: {error}"))
         })?;
         self.world.start(machine, process, Input::Started);
         Ok(())
     }
 
-    /// Marks the machine's peer as lost and gives the machine a new peer id.
+    /// Marks the machine's peer as lost and gives the machine a new peer ID.
     fn new_disk(&mut self, machine: MachineId) {
         let slot = &mut self.machines[machine];
         self.lost.insert(peer_id(machine, slot.disk));
@@ -396,8 +396,9 @@ impl RaftGroup {
 
     // Client workload.
 
-    /// Picks the machine that a client contacts, usually one that believes it is the leader.
-    /// Several may believe so, and the stale ones are the most likely to expose bugs.
+    /// Picks the machine that a client contacts, usually a machine whose peer claims to be the
+    /// leader. Several peers may claim leadership at once, and stale leaders are the most likely to
+    /// expose bugs.
     fn pick_target(&mut self) -> MachineId {
         if self.rng.chance(self.options.leader_bias) {
             let leads = |&machine: &MachineId| {
@@ -416,8 +417,8 @@ impl RaftGroup {
             return;
         }
         let machine = self.pick_target();
-        // A client cannot connect to a machine that is down. Clients also wait for responses, so
-        // they do not overload a slow group.
+        // A client cannot connect to a machine that is down. Also skip a node with a large backlog,
+        // because real clients wait for responses and would not overload a slow group.
         if self.world.process(machine).is_none_or(|process| BACKLOG_MAX < process.backlog()) {
             return;
         }
@@ -470,7 +471,8 @@ impl RaftGroup {
         }
     }
 
-    /// Occasionally wipes a machine whose peer was removed, so that it can rejoin as a new peer.
+    /// Occasionally wipes a machine whose peer was removed, so that the machine can rejoin as a new
+    /// peer.
     fn retire(&mut self) {
         let (_, conf) = self.checkers.members();
         let retired: Vec<MachineId> = (0..self.machines.len())
@@ -525,10 +527,13 @@ impl RaftGroup {
         })
     }
 
-    /// Returns true if every member is running, has applied the current configuration and would
-    /// recover it after a restart, and no conf change is pending. Only then is it safe to shut down
-    /// a removed peer or wipe a disk. Until then, some member may still count that peer towards its
-    /// quorum.
+    /// Returns true if the membership is stable. That is the case when no conf change is pending,
+    /// and every member is running, has applied the current configuration and would recover that
+    /// configuration after a restart.
+    ///
+    /// A removed peer may only be shut down, and a disk may only be wiped, while the membership is
+    /// stable. At other times, a member with an older configuration may still need that peer for
+    /// its quorum.
     fn is_settled(&self) -> bool {
         let (index, conf) = self.checkers.members();
         let knows = |peer: &u64| {
@@ -561,8 +566,8 @@ impl RaftGroup {
         self.observe()?;
         let (_, conf) = self.checkers.members();
         let conf = conf.clone();
-        // While some peer may still use an older configuration, every peer is needed, including
-        // removed ones.
+        // If the membership is not stable, a peer may still be using an older configuration, whose
+        // quorum can include removed peers. In that case, keep all machines reachable.
         let is_settled = self.is_settled();
         let core = random_quorum(&mut self.rng, &conf, &self.lost, !is_settled);
         for machine in 0..self.machines.len() {
@@ -590,8 +595,8 @@ impl RaftGroup {
         Ok(())
     }
 
-    /// Shuts down removed peers that could disrupt the group. An admin must do this unless both
-    /// pre-vote and check-quorum are enabled.
+    /// Shuts down removed peers that could disrupt the group. A real admin must also shut them
+    /// down, unless both pre-vote and check-quorum are enabled.
     fn stop_disruptive_peers(&mut self) {
         for machine in 0..self.machines.len() {
             let is_on = self.world.process(machine).is_some();
@@ -602,8 +607,9 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if the machine hosts a removed peer that could disrupt elections because it may
-    /// not know of its removal. Pre-vote and check-quorum together prevent such disruption.
+    /// Returns true if the machine hosts a removed peer that could disrupt the group. A peer that
+    /// does not know of its removal keeps campaigning. Its campaigns are harmless only if both
+    /// pre-vote and check-quorum are enabled.
     fn is_disruptive(&self, machine: MachineId) -> bool {
         let core = &self.options.core;
         let (_, conf) = self.checkers.members();
@@ -625,7 +631,7 @@ impl RaftGroup {
         Ok(())
     }
 
-    /// Advances to the next phase if the current one has reached its goal.
+    /// Advances to the next phase if the current phase has reached its goal.
     fn check_phase(&mut self) -> Verdict {
         match self.phase {
             Phase::Quorum { written: true, read: true, .. } => self.heal_all(),
@@ -641,8 +647,8 @@ impl RaftGroup {
         }
     }
 
-    /// Returns true if all members have applied the entire log. Returns a violation if an
-    /// up-to-date member has the wrong state.
+    /// Returns true if all members have applied the entire log. Returns a violation if a member has
+    /// applied the entire log but has the wrong state.
     fn are_equal(&self) -> Result<bool, Violation> {
         let (_, conf) = self.checkers.members();
         let last = self.checkers.last_committed();

@@ -25,7 +25,7 @@ const GROUP: u64 = 1;
 /// The log group that holds the checkpoint as its state. It has no entries.
 const CHECKPOINT: u64 = 2;
 
-/// Segments are small, so that a run rotates through many of them.
+/// Log options with small segments, so that a run rotates through many segments.
 const OPTIONS: raft_log::Options = raft_log::Options {
     segment_bytes: 16 << 10,
     cache_bytes: 4 << 10,
@@ -43,15 +43,15 @@ pub(crate) struct DiskLog {
     memory: MemStorage,
     log: RaftLog,
     writer: RaftLogWriter,
-    /// The minimum index of a requested snapshot, or 0 for none. It is a `Cell` because
-    /// `Storage::snapshot` takes `&self`.
+    /// The minimum index of a requested snapshot, or 0 if none is requested. This field is a `Cell`
+    /// because `Storage::snapshot` takes `&self`.
     wanted: Cell<u64>,
 }
 
 impl DiskLog {
     /// Opens the log and restores the state machine from the last checkpoint. On an empty disk,
-    /// bootstraps a group with `first_voters`. If that list is empty, the node starts uninitialised
-    /// and waits for a snapshot.
+    /// bootstraps a group with `initial_voters`. If `initial_voters` is empty, the node starts
+    /// uninitialised and waits for a snapshot.
     ///
     /// # Errors
     /// Returns an error if the disk fails or durable data is corrupt.
@@ -88,8 +88,8 @@ impl DiskLog {
         let (index, term) = (bounds.base_index, bounds.base_term);
         let memory = &mut self.memory;
         if 0 < index {
-            // Set the log's base index and term. If the checkpoint is at a later index, the
-            // snapshot is replaced below.
+            // Apply a placeholder snapshot to set the log's base index and term. If the checkpoint
+            // is at a later index, the placeholder is replaced below.
             let meta = SnapshotMeta { index, term, ..meta.clone() };
             let before = memory.apply_snapshot(Snapshot { meta, data: data.clone() });
             before.expect("empty storage should accept any snapshot");
@@ -129,14 +129,14 @@ impl DiskLog {
         }
     }
 
-    /// Makes all appended data durable. Returns false if the disk has failed, in which case all
-    /// later calls fail too.
+    /// Makes all appended data durable. Returns false if the disk has failed. After a failure, all
+    /// later calls also return false.
     pub(crate) fn sync(&mut self) -> bool {
         self.writer.sync().and_then(|_| self.writer.maintain(MAINTENANCE_BYTES)).is_ok()
     }
 
-    /// Replaces the log and the checkpoint with a snapshot, and updates the hard state if one is
-    /// given. Returns the snapshot's state.
+    /// Replaces the log and the checkpoint with a snapshot, and stores `hard_state` if it is given.
+    /// Returns the snapshot's state.
     pub(crate) fn install(&mut self, snapshot: &Snapshot, hard_state: Option<HardState>) -> State {
         let SnapshotMeta { index, term, conf } = &snapshot.meta;
         let installed = self.memory.apply_snapshot(snapshot.clone());
@@ -151,8 +151,8 @@ impl DiskLog {
         state
     }
 
-    /// Writes `state` as the checkpoint and compacts the log up to `compact_to`, which must not
-    /// exceed the applied index.
+    /// Writes `state` as the checkpoint and compacts the log up to `compact_to`. `compact_to` must
+    /// not exceed the applied index.
     pub(crate) fn checkpoint(&mut self, state: &State, conf: &ConfState, compact_to: u64) {
         self.offer_snapshot(state, conf);
         let mut batch = LogBatch::new();
@@ -165,8 +165,8 @@ impl DiskLog {
 
     fn put_checkpoint(&mut self, mut batch: LogBatch, state: &State, conf: &ConfState) {
         let mut hard_state = self.memory.hard_state();
-        // Applied entries are committed. The checkpoint and the hard state are persisted
-        // atomically.
+        // Applied entries are committed, so raise the commit index to the applied index. The
+        // checkpoint and the hard state are persisted atomically.
         hard_state.commit = hard_state.commit.max(state.applied);
         self.memory.set_hard_state(hard_state);
         self.memory.set_conf_state(conf.clone());
@@ -179,7 +179,8 @@ impl DiskLog {
         self.submit(batch);
     }
 
-    /// Makes `state` the snapshot that is sent to followers, if it is newer than the current one.
+    /// Makes `state` the snapshot that is sent to followers, unless the current snapshot is at
+    /// least as new.
     pub(crate) fn offer_snapshot(&mut self, state: &State, conf: &ConfState) {
         if self.memory.first_index() <= state.applied {
             // Ignore the error, because an existing snapshot at the same index is equivalent.

@@ -10,9 +10,9 @@ use crate::rng::{index, pick, shuffle};
 
 /// Generates a random conf change for `conf`.
 ///
-/// `others` are running peers that are not members, and `lost` are peers that will never return.
-/// While any member is lost, the change only removes or replaces that member. Removing a healthy
-/// member of a degraded group could cost it its quorum.
+/// `non_members` are running peers outside the configuration, and `lost` are peers that will never
+/// return. While any member is lost, the change only removes or replaces a lost member, because
+/// removing a healthy member from a degraded group could cause quorum loss.
 pub(crate) fn random_change(
     rng: &mut Rng,
     conf: &ConfState,
@@ -20,8 +20,9 @@ pub(crate) fn random_change(
     lost: &BTreeSet<u64>,
 ) -> Option<ConfChange> {
     if conf.is_joint() {
-        // Occasionally propose leaving an auto-leave configuration as well. The core must reject
-        // the proposal if it has already left.
+        // An auto-leave joint configuration needs no explicit leave proposal, but occasionally send
+        // one anyway. The core must reject the proposal if the group has already left the joint
+        // configuration.
         return (!conf.auto_leave || rng.chance(0.1)).then(ConfChange::leave);
     }
     let mut changes = Vec::new();
@@ -65,7 +66,7 @@ pub(crate) fn random_change(
 
 /// Returns true if the group tolerates `peer` losing its disk, along with its vote and its
 /// acknowledged entries. With at least three voters, the remaining voters still form a quorum, and
-/// each such quorum intersects every earlier one.
+/// any quorum of the remaining voters intersects every earlier quorum.
 pub(crate) fn survives_loss(conf: &ConfState, peer: u64) -> bool {
     !conf.is_voter(peer) || (!conf.is_joint() && conf.voters.len() >= 3)
 }

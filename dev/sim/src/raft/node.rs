@@ -1,9 +1,9 @@
 //! A simulated process that drives one Raft core.
 //!
-//! The driver honours the [`raft::Ready`] contract but uses all the freedom that it allows: several
-//! Readies are in flight at once, entries are applied late, snapshots are slow to build, and the
-//! log is compacted early. Ticks follow the machine's own clock, and all due ticks are delivered
-//! before any other input.
+//! The driver honours the [`raft::Ready`] contract, but exercises the extreme cases that the
+//! contract allows: several Readies are in flight at once, entries are applied late, snapshots are
+//! slow to build, and the log is compacted early. Ticks follow the machine's own clock, and all due
+//! ticks are delivered before any other input.
 //!
 //! Client responses and events for the checkers are emitted as [`Report`]s.
 
@@ -29,11 +29,11 @@ use crate::{
     world::{Context, Files, FreezeScope, MachineId, Node},
 };
 
-/// The number of peer ids reserved for each disk generation. It must be at least the number of
+/// The number of peer IDs reserved for each disk generation. It must be at least the number of
 /// machines.
 const PEERS_PER_DISK: u64 = 16;
 
-/// Returns the id of the peer on `machine` with disk generation `disk`. Ids are never reused.
+/// Returns the ID of the peer on `machine` with disk generation `disk`. IDs are never reused.
 pub(crate) fn peer_id(machine: MachineId, disk: u64) -> u64 {
     disk * PEERS_PER_DISK + machine as u64 + 1
 }
@@ -57,8 +57,8 @@ impl raft::Rng for CoreRng {
 #[derive(Debug)]
 struct PendingReady {
     number: u64,
-    /// The fsync that makes this Ready durable. If there is none, it is durable as soon as the
-    /// previous Ready is.
+    /// The sequence number of the fsync that makes this Ready durable. `None` means that this Ready
+    /// needs no fsync and completes together with the previous Ready.
     sync: Option<u64>,
     messages: Vec<Message>,
     snapshot: Option<Snapshot>,
@@ -74,7 +74,7 @@ struct Waiting {
     value: u64,
 }
 
-/// More Readies than this for a single event indicate an infinite loop.
+/// The maximum number of Readies per event. Reaching this limit indicates an infinite loop.
 const READIES_MAX: u32 = 10_000;
 
 const TICK: u64 = 1;
@@ -113,14 +113,15 @@ pub(crate) struct RaftNode {
     to_apply: VecDeque<Entry>,
     apply_timer: bool,
     snapshot_timer: bool,
-    /// The number of the Ready whose snapshot replaces the state once it is durable.
+    /// The number of the Ready that is installing a snapshot. The snapshot replaces the state
+    /// machine once that Ready is durable.
     installing: Option<u64>,
     proposals: BTreeMap<u64, Vec<Waiting>>,
     /// When the last message from each peer arrived, by this machine's clock.
     last_message_at: BTreeMap<u64, u64>,
-    /// Pending read index requests, mapping each read id to its register.
+    /// Pending read index requests, mapping each read ID to its register.
     reads: BTreeMap<u64, u64>,
-    /// Reads that wait for their read index to be applied, as (index, id, register).
+    /// Reads that wait for their read index to be applied, as (index, ID, register).
     reads_at: Vec<(u64, u64, u64)>,
     is_dirty: bool,
 }
@@ -158,7 +159,7 @@ impl RaftNode {
             transfer_max: options.election_min() + options.tick,
             next_tick: None,
             log_limit: options.log_limit,
-            // Vary the apply lag between nodes, so that they learn of conf changes at different
+            // Vary the apply lag between nodes, so that the nodes apply conf changes at different
             // times.
             apply_lag: options.apply_lag * pick(&mut rng, &[0, 1, 1, 8]),
             pending_readies_max: options.pending_readies_max,
@@ -184,7 +185,7 @@ impl RaftNode {
         })
     }
 
-    /// Returns the peer id.
+    /// Returns the peer ID.
     pub(crate) fn peer(&self) -> u64 {
         self.peer
     }
@@ -220,8 +221,8 @@ impl RaftNode {
         while next <= now {
             next += self.tick;
             delivered += 1;
-            // After a long pause, every timeout has already expired, so further ticks would have no
-            // effect.
+            // Cap the number of ticks after a long pause. By then every timeout has expired, so
+            // further ticks would have no effect.
             if delivered <= self.ticks_max {
                 self.core.tick();
             }
@@ -240,7 +241,7 @@ impl RaftNode {
 
     fn message(&mut self, message: Message, context: &mut Context<'_, RaftNode>) {
         if message.to != self.peer {
-            return; // The message is for an earlier peer on this machine.
+            return; // The message is for a peer that ran on this machine before its disk was wiped.
         }
         context.line(|| format!("{} <- {} {:?}", message.to, message.from, message));
         self.last_message_at.insert(message.from, context.monotonic());
@@ -301,8 +302,9 @@ impl RaftNode {
         }
     }
 
-    /// Returns true if this leader only rejects writes because of a leader transfer, and the
-    /// transferee has been unresponsive for so long that the transfer should have been aborted.
+    /// Returns true if a leader transfer should already have been aborted, because the transferee
+    /// has been unresponsive for longer than the transfer timeout. Returns false if a conf change
+    /// could also explain why the leader rejects writes.
     fn is_transfer_stuck(&self, now: u64) -> bool {
         let raft::Status { transferee, conf, .. } = self.core.status();
         let last_message_at = self.last_message_at.get(&transferee).copied().unwrap_or(0);
@@ -355,8 +357,8 @@ impl RaftNode {
         self.is_dirty = true;
     }
 
-    /// Processes Readies until there are none or too many are pending. Then applies entries and
-    /// maintains the log.
+    /// Processes Readies until the core has no more or the limit on pending Readies is reached.
+    /// Then applies entries and maintains the log.
     fn work(&mut self, context: &mut Context<'_, RaftNode>) {
         let mut readies = 0;
         while self.core.has_ready() && self.pending_readies.len() < self.pending_readies_max {
@@ -420,7 +422,8 @@ impl RaftNode {
         self.complete_reads(context);
     }
 
-    /// Writes a Ready to the log, and holds back the messages that must wait until it is durable.
+    /// Writes a Ready to the log, and holds back the messages that may only be sent once the write
+    /// is durable.
     fn persist(&mut self, ready: &Ready, context: &mut Context<'_, RaftNode>) {
         let log = self.core.storage_mut();
         if let Some(snapshot) = &ready.snapshot {
@@ -453,8 +456,8 @@ impl RaftNode {
     /// Requests an fsync of all appended data and returns its sequence number. Fsyncs complete in
     /// order.
     fn sync(&mut self, context: &mut Context<'_, RaftNode>) -> u64 {
-        // The data may become durable long before the completion is reported. A failure here is
-        // reported by the later `SyncDue`.
+        // Sometimes fsync right away, because data may become durable long before the completion is
+        // reported. If this fsync fails, the later `SyncDue` input reports the failure.
         if context.rng.chance(0.5) {
             self.core.storage_mut().sync();
         }
@@ -543,7 +546,8 @@ impl RaftNode {
         });
     }
 
-    /// Compacts the log if it is too long, and schedules a snapshot if one was requested.
+    /// Compacts the log if it is too long, and schedules a snapshot build if the core requested a
+    /// snapshot.
     fn maintain(&mut self, context: &mut Context<'_, RaftNode>) {
         if self.installing.is_some() {
             return;

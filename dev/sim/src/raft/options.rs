@@ -14,7 +14,7 @@ use crate::{
 pub(crate) struct Options {
     /// The tick interval in microseconds.
     pub(crate) tick: u64,
-    /// The core configuration. Each node overrides the id, applied index and priority.
+    /// The core configuration. Each node overrides the ID, applied index and priority.
     pub(crate) core: Config,
     /// Whether nodes have different election priorities.
     pub(crate) priorities: bool,
@@ -52,8 +52,8 @@ impl Options {
         let rng = &mut seed.stream("options");
         let tick = log_uniform(rng, 10_000.0, 80_000.0) as u64;
         let core = core(rng, swarm);
-        // Priorities require pre-vote. Without it, a node with a stale log could keep raising the
-        // term before a node with a longer election timeout gets to campaign.
+        // Priorities require pre-vote. Without pre-vote, a node with a stale log could keep raising
+        // the term before a node with a longer election timeout gets to campaign.
         let priorities = core.pre_vote && rng.chance(0.4);
         let voters = if rng.chance(0.6) { swarm.machines } else { 1 + below(rng, swarm.machines) };
         Options {
@@ -91,8 +91,8 @@ impl Options {
         waits * u64::from(self.core.election_ticks) * self.tick
     }
 
-    /// Returns the time within which a healed group must complete a write and a read. It allows for
-    /// a dozen failed elections, the resending of a lost snapshot, and slow disks.
+    /// Returns the time within which a healed group must complete a write and a read. The bound
+    /// allows for a dozen failed elections, resending a lost snapshot, and slow disks.
     pub(crate) fn liveness_bound(&self) -> u64 {
         let snapshot = u64::from(self.core.snapshot_ticks) * self.tick;
         12 * self.election_max() + 2 * snapshot + 5 * self.apply_lag + 10 * SECOND

@@ -1,14 +1,14 @@
-//! Non-transactional clients. Each one issues a single operation at a time and routes it using a
+//! Non-transactional clients. Each client issues one operation at a time and routes it using a
 //! region cache that may be stale.
 //!
 //! A client never inspects the true cluster state. It relies on the scheduler's view and on the
-//! stores' responses. Sometimes it deliberately uses an outdated route, which sends stale epochs or
-//! targets followers. A response that arrives after the timeout is still recorded in the history.
-//! An operation that never gets a response stays indeterminate.
+//! stores' responses. Sometimes a client deliberately uses an outdated route, so that its request
+//! has a stale epoch or reaches a follower. A response that arrives after the timeout is still
+//! recorded in the history. An operation that never gets a response stays indeterminate.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use check::history::{Action as Does, History, Operation, Seen};
+use check::history::{Action as HistoryAction, History, Operation, Seen};
 use raftstore::store::{Request, RequestKind, Token};
 use runtime::Rng;
 use types::{Bytes, KeyRange, Peer, PeerRole, Region, RegionError, StoreId};
@@ -83,13 +83,13 @@ pub(super) struct Clients {
     pending: BTreeMap<Token, Pending>,
     last_value: u64,
     logical_clock: u64,
-    /// Keys that the liveness check still needs, each with whether it has been written and read.
+    /// Keys that the liveness check has yet to complete, each with its `(written, read)` flags.
     todo: BTreeMap<usize, (bool, bool)>,
     stops: bool,
 }
 
-/// Returns the key with the given index. It is encoded like a transactional key, so that it is a
-/// valid split key.
+/// Returns the key with the given index. The key is encoded like a transactional key, so that it is
+/// a valid split key.
 fn name(key: usize) -> Bytes {
     types::key::encode(format!("k{key:04}").as_bytes())
 }
@@ -143,7 +143,7 @@ impl Clients {
         self.todo.len()
     }
 
-    /// Returns one outstanding required key, and whether it has been written and read.
+    /// Returns the first outstanding required key with its `(written, read)` flags.
     pub(super) fn first_unserved(&self) -> Option<(Bytes, (bool, bool))> {
         self.todo.iter().next().map(|(key, done)| (self.names[*key].clone(), *done))
     }
@@ -234,13 +234,13 @@ impl Clients {
         let value = self.last_value;
         let last = Some(self.last[key]).filter(|value| *value > 0);
         let (action, command) = match self.rng.range(0..10) {
-            0 | 1 => (Does::Delete, Command::Delete),
+            0 | 1 => (HistoryAction::Delete, Command::Delete),
             2..5 => {
                 let expected = if self.rng.chance(0.8) { last } else { None };
                 let new = value;
-                (Does::Swap { expected, new }, Command::Swap { expected, new })
+                (HistoryAction::Swap { expected, new }, Command::Swap { expected, new })
             }
-            _ => (Does::Put(value), Command::Put(value)),
+            _ => (HistoryAction::Put(value), Command::Put(value)),
         };
         let begin = self.next_time();
         let operation = self.histories[key].begin(action, begin);
@@ -277,7 +277,7 @@ impl Clients {
         let begin = self.next_time();
         let last = self.names.partition_point(|name| range.end.is_empty() || *name < range.end);
         let keys: Vec<(usize, Operation)> =
-            (key..last).map(|key| (key, self.histories[key].begin(Does::Read, begin))).collect();
+            (key..last).map(|key| (key, self.histories[key].begin(HistoryAction::Read, begin))).collect();
         let replica_read = self.rng.chance(self.options.follower_reads);
         let region = route.region.clone();
         let end = range.end.clone();
@@ -372,8 +372,8 @@ impl Clients {
                 if let Some(value) = before {
                     self.last[*key] = value;
                 }
-                // Sometimes expect the most recently written value, which gives the next swap a
-                // good chance to succeed.
+                // Sometimes assume that the key holds the latest value that any client wrote. This
+                // gives the next compare-and-swap a good chance to succeed.
                 if self.rng.chance(0.5) {
                     self.last[*key] = self.last_value;
                 }
@@ -396,7 +396,7 @@ impl Clients {
                     self.serve(*key, |done| done.1 = true);
                 }
                 if let Some((key, _)) = found.next() {
-                    world.harness.checker.fail("scans return only client keys", format!("{key:?}"));
+                    world.harness.checker.fail("scans return only client keys", format!("scan returned unexpected key {key:?}"));
                 }
                 count("reads_answered");
                 count_all("scans", u64::from(keys.len() > 1));
@@ -474,7 +474,7 @@ impl Clients {
         for key in 0..self.names.len() {
             let (begin, end) = (self.next_time(), self.next_time());
             let value = stored.get(&self.names[key]).map(|bytes| value_of(bytes));
-            let last = self.histories[key].begin(Does::Read, begin);
+            let last = self.histories[key].begin(HistoryAction::Read, begin);
             self.histories[key].completed(last, end, Seen::Was(value));
         }
         self.check_histories()
@@ -491,7 +491,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Returns the total number of recorded operations and the number of indeterminate ones.
+    /// Returns the total number of recorded operations and the number of indeterminate operations.
     pub(super) fn operations(&self) -> (u64, u64) {
         let count = |count: fn(&History) -> usize| self.histories.iter().map(count).sum::<usize>();
         (count(History::len) as u64, count(History::open) as u64)
@@ -509,7 +509,8 @@ impl Thread {
     }
 }
 
-/// Returns true if `peer` is a voter in either half of the configuration.
+/// Returns true if `peer` is a voter. In a joint configuration, both incoming and outgoing voters
+/// count.
 pub(super) fn votes(peer: &Peer) -> bool {
     peer.role != PeerRole::Learner
 }

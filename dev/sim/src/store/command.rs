@@ -39,8 +39,8 @@ impl Command {
     }
 }
 
-/// Tags a `storage` entry, so that the state machine can distinguish it from a non-transactional
-/// command.
+/// Prefixes a transactional entry from the `storage` crate with a tag, so that the state machine
+/// can distinguish the entry from a non-transactional command.
 pub(super) fn of_txn(entry: &Bytes) -> Bytes {
     [&[TXN], &entry[..]].concat().into()
 }
@@ -91,7 +91,7 @@ impl StateMachine for Kv {
     }
 }
 
-/// Encodes a value as its number followed by filler bytes that are derived from it.
+/// Encodes `value` as 8 big-endian bytes, followed by `padding` copies of its low byte.
 fn stored(value: u64, padding: usize) -> Bytes {
     let mut bytes = value.to_be_bytes().to_vec();
     bytes.resize(8 + padding, value as u8);

@@ -8,8 +8,7 @@ use super::world::World;
 use crate::world::MachineId;
 
 impl World {
-    /// Returns each region as its leader sees it, along with the leader's machine, keyed by start
-    /// key.
+    /// Returns the leader's machine and the leader's metadata for each region, keyed by start key.
     pub(super) fn regions(&self) -> BTreeMap<Bytes, (MachineId, Region)> {
         let mut regions = BTreeMap::new();
         for (_, _, process) in self.stores() {

@@ -42,30 +42,32 @@ pub(super) enum Outcome {
 /// The state that the scenario shares with all processes.
 pub(super) struct Harness {
     pub(super) options: Options,
-    /// The id of the store on each machine. The scheduler machines follow the store machines.
+    /// The ID of the store on each machine. The scheduler machines are numbered after the store
+    /// machines.
     pub(super) stores: Vec<StoreId>,
     /// The machine of the most recent scheduler leader.
     leading: MachineId,
-    /// The members on the scheduler machines.
+    /// The scheduler members and the machines that host them.
     pub(super) members: Members,
-    /// Picks the scheduler member that a client contacts.
+    /// The random stream that decides which scheduler member a client contacts.
     clients: Rng,
-    /// `waiting` holds the pending registration request of each machine. `joined` holds the
-    /// scheduler's responses.
+    /// `pending_joins` holds each machine's pending registration request. `join_responses` holds
+    /// the scheduler's responses to those requests.
     pub(super) waiting: BTreeMap<MachineId, JoinRequest>,
     pub(super) joined: Vec<(Registrant, Result<(), Error>)>,
-    /// Stores that have reported their highest seen ids and timestamps to the current scheduler
+    /// Stores that have reported their highest seen IDs and timestamps to the current scheduler
     /// leader.
     pub(super) reported_seen: BTreeSet<StoreId>,
-    /// Whether the scheduler's disk was rolled back and some store has yet to report what it has
-    /// seen. No timestamps are requested in this state. If the clock had also been set back and no
-    /// store reported for ten seconds, the scheduler would issue duplicates.
+    /// Whether the scheduler's disk was rolled back and some store has yet to report its highest
+    /// seen IDs and timestamps. The workload requests no timestamps in this state. The scheduler
+    /// would issue duplicate timestamps if its clock had also been set back and no store reported
+    /// for ten seconds.
     pub(super) is_rolled_back: bool,
     /// The time at which the scheduler last recovered from a rollback.
     pub(super) recovered_at: Time,
-    /// For each store, when it requested the timestamp that it persisted last, and that timestamp.
+    /// The timestamp that each store persisted last, as (time of the request, timestamp).
     pub(super) recorded: BTreeMap<StoreId, (Time, TimeStamp)>,
-    /// A saved copy of the scheduler's disk, and when it was made.
+    /// A saved copy of the scheduler's disk, as (time of the copy, disk).
     pub(super) old_disk: Option<(Time, Disks)>,
     pub(super) checker: Checker,
     /// Decides when a store handles several messages in one batch. `None` disables batching.
@@ -123,7 +125,7 @@ impl Harness {
         self.stores.iter().position(|known| *known == store)
     }
 
-    /// Records that `store` has reported its highest seen ids and timestamps to `scheduler`.
+    /// Records that `store` has reported its highest seen IDs and timestamps to `scheduler`.
     pub(super) fn on_seen_reported(&mut self, store: StoreId, scheduler: MachineId, now: Time) {
         if scheduler != self.leading {
             return;
@@ -165,11 +167,11 @@ impl Harness {
         self.checker.on_scheduler_elected();
     }
 
-    /// Checks a safe point returned by the scheduler. `known` was the highest observed safe point
-    /// when the request was sent.
+    /// Checks a safe point returned by the scheduler. `known` is the highest safe point that had
+    /// been observed when the request was sent.
     pub(super) fn on_safe_point(&mut self, safe_point: TimeStamp, known: TimeStamp) {
         if safe_point < known && self.has_group() {
-            let details = format!("{safe_point} after {known}");
+            let details = format!("safe point regressed from {known} to {safe_point}");
             self.checker.fail("safe point is monotonic", details);
         }
         self.safe_point = self.safe_point.max(safe_point);

@@ -28,15 +28,15 @@ use crate::{
 /// Key-value pairs from all column families, ordered by column family and then by key.
 pub(super) type Pairs = Vec<(Cf, Bytes, Bytes)>;
 
-/// How long physical timestamps may stall after a scheduler starts, because it resumes above the
-/// previously reserved window.
+/// How long the physical part of timestamps may stall after a scheduler starts. The scheduler
+/// resumes above its previously reserved window, so the clock must first catch up.
 const TSO_STALL_MAX: Duration = Duration::from_secs(4);
 
-/// How far timestamps may jump ahead when a store is late to report the highest timestamp it has
-/// seen.
+/// How far timestamps may jump ahead when a store's report of its highest seen timestamp arrives
+/// late.
 const TSO_JUMP_MAX: Duration = Duration::from_secs(240);
 
-/// Replicas are compared at every applied index that is a multiple of this.
+/// Replicas are compared whenever their applied index is a multiple of this interval.
 const COMPARE_INTERVAL: u64 = 16;
 
 /// The most recent peer of a region on a store.
@@ -70,10 +70,10 @@ pub(super) struct Checker {
     timestamp: TimeStamp,
     /// All issued timestamps.
     timestamps: BTreeSet<TimeStamp>,
-    /// The first timestamp from the current scheduler leader, with the leader's process and its
-    /// clock reading at that time.
+    /// The current scheduler leader's first timestamp, as (leader process, leader's clock reading,
+    /// timestamp).
     first: Option<(ProcessId, Duration, TimeStamp)>,
-    /// All ids that the scheduler has issued.
+    /// All IDs that the scheduler has issued.
     ids: BTreeSet<u64>,
 }
 
@@ -105,8 +105,8 @@ impl Checker {
         self.first = None;
     }
 
-    /// Checks a timestamp issued by the scheduler. `known` was the highest issued timestamp when
-    /// the request was sent.
+    /// Checks a timestamp issued by the scheduler. `known` is the highest timestamp that had been
+    /// issued when the request was sent.
     pub(super) fn on_timestamp(
         &mut self,
         timestamp: TimeStamp,
@@ -114,10 +114,10 @@ impl Checker {
         (pid, now): (ProcessId, Duration),
     ) {
         if timestamp <= known {
-            self.fail("timestamps are monotonic", format!("{timestamp} after {known}"));
+            self.fail("timestamps are monotonic", format!("timestamp {timestamp} was issued after {known}"));
         }
         if !self.timestamps.insert(timestamp) {
-            self.fail("timestamps are unique", format!("{timestamp}"));
+            self.fail("timestamps are unique", format!("timestamp {timestamp} was issued twice"));
         }
         self.timestamp = self.timestamp.max(timestamp);
         self.first = self.first.filter(|(known, ..)| *known == pid);
@@ -126,21 +126,21 @@ impl Checker {
         let advanced = timestamp.physical_ms().saturating_sub(first.physical_ms());
         let (advanced, time) = (Duration::from_millis(advanced), now.saturating_sub(since));
         if advanced + TSO_STALL_MAX < time * 9 / 10 || time * 11 / 10 + TSO_JUMP_MAX < advanced {
-            let details = format!("{timestamp} was issued {time:?} after {first}");
+            let details = format!("timestamp {timestamp} was issued {time:?} after timestamp {first}");
             self.fail("timestamps track physical time", details);
         }
     }
 
-    /// Checks ids issued by the scheduler.
+    /// Checks that IDs issued by the scheduler are unique.
     pub(super) fn on_ids(&mut self, ids: Vec<u64>) {
         if let Some(duplicate) = ids.into_iter().find(|id| !self.ids.insert(*id)) {
-            self.fail("ids are unique", format!("{duplicate}"));
+            self.fail("ids are unique", format!("ID {duplicate} was issued twice"));
         }
     }
 
-    /// Relaxes the id checks after the scheduler's disk is rolled back. Ids that no store has seen
-    /// may then be issued again. So may the id of a peer that was removed before it was
-    /// initialised, because no store has a record of it.
+    /// Relaxes the ID checks after the scheduler's disk is rolled back. The scheduler may then
+    /// reissue any ID that no store has a record of. This includes the ID of a peer that was
+    /// removed before it was initialised.
     pub(super) fn on_scheduler_rollback(&mut self) {
         self.ids.clear();
         let newest: BTreeMap<RegionId, &Region> =
@@ -165,7 +165,8 @@ impl Checker {
         self.committed.len() as u64
     }
 
-    /// Records a store start. Its peers may have recovered an older state than they had before.
+    /// Records a store start. Forgets the store's earlier peers and epochs, because the store may
+    /// have recovered an older state from disk.
     pub(super) fn on_store_start(&mut self, store_id: StoreId, process: &StoreProcess) {
         self.epochs.retain(|(store, _), _| *store != store_id);
         self.latest_peers.retain(|(store, _), _| *store != store_id);
@@ -194,9 +195,12 @@ impl Checker {
         self.force_leader_allowed.insert(region);
     }
 
-    /// Checks entries that a peer committed while in `term`. A term of `None` means that a forced
-    /// leader is applying the rest of its log. Any different entries that the lost peers had
-    /// committed at those indexes are then forgotten.
+    /// Checks that the entries committed by `peer` match those committed by other peers.
+    ///
+    /// `term` is the peer's current term. It is `None` during quorum loss recovery, when a forced
+    /// leader treats the rest of its log as committed. The lost peers may have committed different
+    /// entries at those indexes, so the checker first discards its records from the first such
+    /// index on.
     pub(super) fn on_commit(
         &mut self,
         region: RegionId,
@@ -223,8 +227,8 @@ impl Checker {
         }
     }
 
-    /// Checks the results of an apply batch. They are already in the engine, but the store has not
-    /// received them yet.
+    /// Checks the results of an apply batch. At this point the batch has been written to the
+    /// engine, but the store has not received the results yet.
     pub(super) fn on_apply(
         &mut self,
         store_id: StoreId,
@@ -259,8 +263,9 @@ impl Checker {
         }
     }
 
-    /// Records that a forced leader took over a region under a new epoch at `index`. Forgets
-    /// everything that the lost peers had beyond that index.
+    /// Records that a forced leader took over a region under a new epoch at `index`. Discards the
+    /// checker's records of the region's earlier leaders and contents, and of the entries after
+    /// `index`.
     fn on_force_leader(&mut self, region: RegionId, index: u64) {
         self.contents.retain(|(id, _), _| *id != region);
         self.leaders.remove(&region);
@@ -319,8 +324,8 @@ impl Checker {
         }
     }
 
-    /// Records that a peer was destroyed. If it was uninitialised, a peer with a lower id may be
-    /// created before the next check.
+    /// Records that a peer was destroyed. If that peer was uninitialised, the store may
+    /// legitimately create a peer with a lower ID before the next check.
     pub(super) fn on_peer_destroyed(&mut self, store_id: StoreId, region_id: RegionId) {
         let key = (store_id, region_id);
         if self.latest_peers.get(&key).is_some_and(|latest| !latest.had_data) {
@@ -328,9 +333,9 @@ impl Checker {
         }
     }
 
-    /// Checks that a store never replaces a peer with one that has a lower id, even when messages
-    /// are delayed. A destroyed uninitialised peer is exempt, because it leaves nothing behind but
-    /// its votes.
+    /// Checks that a store never replaces a peer with a peer that has a lower ID, even when
+    /// messages are delayed. A destroyed uninitialised peer is exempt, because the store keeps no
+    /// record of that peer except its votes.
     pub(super) fn check_peers(&mut self, store_id: StoreId, store: &Store<WriteResult>) {
         let exists = |region: RegionId| store.applied(region).is_some();
         self.latest_peers.retain(|(store, region), latest| {
@@ -383,7 +388,7 @@ impl Checker {
     }
 
     /// Checks one store's view of a region. The epoch must determine the peers and the range, and
-    /// each peer id must identify a single peer.
+    /// each peer ID must identify a single peer.
     fn check_region(&mut self, store_id: StoreId, region: &Region) {
         match self.regions.get(&(region.id, region.epoch)) {
             Some(known) if known == region => return,

@@ -148,8 +148,8 @@ impl Process {
     }
 }
 
-/// Handles the result of a scheduler call. The process exits if the call failed or if the member
-/// was removed.
+/// Handles the result of a scheduler call. On any error, the process exits. The error is expected
+/// if the member is being removed, and is treated as fatal in all other cases.
 pub(super) fn check_scheduler_result(
     done: ::scheduler::Result<()>,
     context: &mut ProcessContext<'_>,

@@ -1,8 +1,8 @@
 //! Replaces scheduler members one at a time while the cluster keeps running.
 //!
-//! Either an admin removes a member, or the member's machine loses its disk. The machine then
-//! restarts with an empty disk and asks the leader to add it as a new member, like
-//! `scheduler-server/members/join.rs` does.
+//! A replacement starts when an admin removes a member, or when the member's machine loses its
+//! disk. The machine then restarts with an empty disk and asks the leader to add it as a new
+//! member. The real implementation of the join is in `scheduler-server/members/join.rs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use crate::{
     world::{Disk, MachineId, Time},
 };
 
-/// The id and API mode of the simulated cluster.
+/// The ID and API mode of the simulated cluster.
 pub(super) const CLUSTER: (ClusterId, ApiMode) = (ClusterId(1), ApiMode::V1);
 
 /// How long a machine waits for the response to a join request before it retries.
@@ -53,10 +53,10 @@ pub(super) struct Members {
     on: BTreeMap<MachineId, u64>,
     /// Members that were removed.
     removed: BTreeSet<u64>,
-    /// The machine whose member is being replaced, and the progress.
+    /// The machine whose member is being replaced, and the current step of the replacement.
     replaced: Option<(MachineId, Step)>,
-    /// The latest join response: the send time of its request, and the new member id unless it was
-    /// rejected.
+    /// The latest join response, as (send time of the request, new member ID). The ID is `None` if
+    /// the request was rejected.
     join_response: Option<(Time, Option<u64>)>,
 }
 
@@ -74,8 +74,8 @@ impl Members {
         }
     }
 
-    /// Returns the machine of a current or former member. An unknown member is assumed to be the
-    /// one that is joining.
+    /// Returns the machine of a current or former member. An unknown member ID is assumed to belong
+    /// to the member that is currently joining.
     pub(super) fn machine_of(&self, member: u64) -> MachineId {
         let newcomer = self.replaced.map(|(machine, _)| machine);
         let location = self.locations.get(&member).copied().or(newcomer);
@@ -100,15 +100,16 @@ impl Members {
         self.replaced == Some((machine, Step::Removing))
     }
 
-    /// Returns the initial member of `machine`. Its replacements reuse its address.
+    /// Returns the initial member of `machine`. Later members on this machine reuse the initial
+    /// member's address.
     fn first_on(&self, machine: MachineId) -> Member {
         first_member((machine - self.machines.start) as u64 + 1)
     }
 }
 
 impl World {
-    /// Advances the current member replacement. If there is none, starts one provided that
-    /// `can_start` is set and all members are voters.
+    /// Advances the member replacement in progress. If no replacement is in progress, starts a new
+    /// one when `can_start` is set and all members are voters.
     pub(super) fn replace_scheduler(&mut self, may_begin: bool, rng: &mut Rng) {
         let Some(leading) = self.leading_scheduler() else { return };
         let voters = leading.voters().to_vec();

@@ -8,7 +8,7 @@
 //! - `harness` holds the shared state outside the machines.
 //! - `clients` reads and writes keys using possibly stale routes, and `txn` runs transactional
 //!   workloads.
-//! - `placement` acts as an admin who splits regions and moves peers at random.
+//! - `placement` simulates an admin that splits regions and moves peers at random.
 //! - `invariants` checks the stores, and `check::history` checks the client histories.
 
 mod clients;
@@ -39,7 +39,7 @@ use types::RegionId;
 /// A scenario event that occurs outside the machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// A client's think time has elapsed.
+    /// A client's think time has elapsed, and it issues its next operation.
     Client(usize),
     /// A client's request times out.
     Timeout(usize, Token),
@@ -51,7 +51,8 @@ pub(crate) enum Action {
     Split,
     /// The admin splits the given region.
     SplitOf(RegionId),
-    /// Advances the sequence that moves a newly split region off a store and back.
+    /// Advances the round trip that moves a newly split region off a store and back (see
+    /// `placement::round_trip`).
     RoundTrip,
     /// The admin requests a leader transfer.
     Transfer,

@@ -1,6 +1,6 @@
 //! The simulated network between the stores and the scheduler. It carries heartbeats, operator
-//! steps and ids, and drops some of them. [`store_control::operator`] decides how a store executes
-//! a step.
+//! steps and allocated IDs, and drops some messages. [`store_control::operator`] decides how a
+//! store executes a step.
 
 use raftstore::{
     RegionReport,
@@ -23,7 +23,8 @@ use crate::{
 /// The maximum one-way latency between a store and the scheduler, in microseconds.
 pub(super) const RPC_LATENCY_MAX: Time = 2_000;
 
-/// A deferred response: the log position that it depends on and the callback that delivers it.
+/// A deferred response: the log position that must commit first, and the callback that delivers the
+/// response.
 type Deferred = Option<(LogPosition, Respond<Process>)>;
 
 /// Samples the latency of an RPC to machine `to`. Returns `None` if the RPC is lost.
@@ -40,7 +41,7 @@ fn call_scheduler(context: &mut ProcessContext<'_>, request: CoreRequest<Process
     }
 }
 
-/// Sends a region heartbeat and delivers the operator step in the response, if there is one.
+/// Sends a region heartbeat. If the response contains an operator step, delivers the step.
 pub(super) fn report(report: RegionReport, context: &mut ProcessContext<'_>) {
     let tick = context.harness.options.tick;
     let RegionReport { region, leader, term, down_peers, pending_peers, .. } = report;
@@ -68,7 +69,7 @@ pub(super) fn report(report: RegionReport, context: &mut ProcessContext<'_>) {
     call_scheduler(context, Box::new(request));
 }
 
-/// Asks the scheduler for ids to split an oversized region at `keys`.
+/// Asks the scheduler for IDs to split an oversized region at `keys`.
 pub(super) fn ask_split(region: Region, keys: Vec<Bytes>, context: &mut ProcessContext<'_>) {
     let store = context.harness.stores[context.machine()];
     let regions_max = context.harness.options.regions_max;
@@ -96,7 +97,7 @@ pub(super) fn ask_region(region: RegionId, context: &mut ProcessContext<'_>) {
     call_scheduler(context, Box::new(request));
 }
 
-/// Allocates ids to split `region` at `starts`, and sends the split request to the leader on
+/// Allocates IDs to split `region` at `starts`, and sends the split request to the leader on
 /// `store`.
 pub(super) fn split(
     core: &mut Scheduler,

@@ -20,7 +20,7 @@ use crate::{
 pub(super) struct Options {
     /// The tick interval, measured by each store's own clock.
     pub(super) tick: u64,
-    /// The store configuration. Each store overrides the store id.
+    /// The store configuration. Each store overrides the store ID.
     pub(super) store: StoreConfig,
     /// The target number of replicas per region.
     pub(super) replicas: usize,
@@ -32,11 +32,11 @@ pub(super) struct Options {
     pub(super) threads: usize,
     /// The number of transactional clients.
     pub(super) txn_threads: usize,
-    /// The timeout for a single transactional RPC. It exceeds the write latency of a healthy
-    /// cluster.
+    /// The timeout for a single transactional RPC. The timeout exceeds the write latency of a
+    /// healthy cluster.
     pub(super) txn_attempt: u64,
-    /// The timeout for a transactional operation. A commit may take twice as long to determine its
-    /// outcome.
+    /// The timeout for a transactional operation. A commit may take up to twice this timeout to
+    /// determine its outcome.
     pub(super) txn_timeout: u64,
     /// The MVCC garbage collection settings. `None` disables GC.
     pub(super) gc: Option<GcOptions>,
@@ -56,9 +56,10 @@ pub(super) struct Options {
     pub(super) regions_max: usize,
     /// The mean interval between admin splits.
     pub(super) split_every: u64,
-    /// The mean interval between the admin's opportunities to move a peer.
+    /// The mean interval at which the admin considers moving a peer.
     pub(super) move_every: u64,
-    /// The probability that the admin makes an unnecessary conf change at each opportunity.
+    /// The probability that the admin makes a random conf change each time it considers moving a
+    /// peer.
     pub(super) move_probability: f64,
     /// The mean interval between region round trips (see `placement::round_trip`). 0 disables them.
     pub(super) round_trip_every: u64,
@@ -72,7 +73,7 @@ pub(super) struct Options {
     pub(super) apply_lag: u64,
     /// The mean delay before an apply result reaches the store.
     pub(super) applied_delay: u64,
-    /// The mean delay between a read leaving the store and taking its engine snapshot.
+    /// The mean delay between the store admitting a read and the read taking its engine snapshot.
     pub(super) read_delay: u64,
     /// The mean time to build a snapshot.
     pub(super) snapshot_delay: u64,
@@ -90,8 +91,8 @@ pub(super) struct Options {
     pub(super) executes_operators: bool,
     /// The interval at which stores persist the highest timestamp they have seen.
     pub(super) record_every: u64,
-    /// Whether the run ends by permanently losing at least half of the stores and recovering from
-    /// the rest.
+    /// Whether the run ends by permanently losing at least half of the stores and recovering the
+    /// cluster from the surviving stores.
     pub(super) loses_majorities: bool,
 }
 
@@ -146,8 +147,8 @@ impl Options {
             txn_timeout,
             gc: rng.chance(0.7).then(|| GcOptions {
                 every: log_uniform(rng, 0.2e6, 5e6) as u64,
-                // Keep versions long enough for a client to find the commit record when it checks
-                // an unknown outcome.
+                // Keep MVCC versions long enough that a client with an unknown commit outcome can
+                // still find the commit record.
                 lifetime_ms: 2 * txn_timeout / 1_000 + log_uniform(rng, 500.0, 10_000.0) as u64,
             }),
             think: log_uniform(rng, 4_000.0, 150_000.0) as u64,
@@ -190,9 +191,9 @@ impl Options {
         let rng = &mut seed.stream("watchers");
         options.store.resolve_ticks = 0;
         if 0 < options.txn_threads {
-            // Vary the interval. Frequent resolved-ts updates keep the leaders' max timestamp high,
-            // which would hide bugs that let a transaction commit below the timestamp of an earlier
-            // read.
+            // Vary the resolved-ts interval. Frequent updates keep each leader's max timestamp
+            // high. A high max timestamp would hide bugs that let a transaction commit below the
+            // timestamp of an earlier read.
             options.store.resolve_ticks = *pick(rng, &[0, 1, 10, 50]);
         }
         options
@@ -203,9 +204,9 @@ impl Options {
         2 * u64::from(self.store.core.election_ticks) * self.tick
     }
 
-    /// Returns the time within which a healed cluster must converge. It allows for a dozen failed
-    /// elections, the resending of lost snapshots, the detection of stale peers, slow disks and
-    /// appliers, and replica repair by the scheduler.
+    /// Returns the time within which a healed cluster must converge. The bound allows for a dozen
+    /// failed elections, resending lost snapshots, detecting stale peers, slow disks and appliers,
+    /// and replica repair by the scheduler.
     pub(super) fn liveness_bound(&self) -> u64 {
         let snapshot = u64::from(self.store.core.snapshot_ticks) * self.tick;
         let stale = u64::from(self.store.stale_ticks) * self.tick;

@@ -1,8 +1,9 @@
-//! A simulated admin who splits regions, transfers leaders and moves peers at random, using both
+//! A simulated admin that splits regions, transfers leaders and moves peers at random, using both
 //! simple and joint conf changes.
 //!
-//! The admin only has the scheduler's view of the cluster, which may be stale, so its requests may
-//! be outdated when they arrive. The scheduler must repair any placement that the admin disturbs.
+//! The admin only has the scheduler's view of the cluster. That view may be stale, so the admin's
+//! requests may be outdated when they arrive. The scheduler must repair any placement that the
+//! admin disturbs.
 
 mod round_trip;
 
@@ -32,10 +33,10 @@ use crate::{
     world::{Disk, MachineId},
 };
 
-/// The number of ids reserved for bootstrapping. The scheduler allocates ids above these.
+/// The number of IDs reserved for bootstrapping. The scheduler allocates IDs above this range.
 const FIRST_IDS: u32 = 1_000;
 
-/// Replacement stores get ids above this value.
+/// Replacement stores get IDs above this value.
 const LATER_STORES: u64 = 500;
 
 /// The simulated admin. It also drives the store heartbeats.
@@ -60,8 +61,8 @@ impl Placement {
         }
     }
 
-    /// Bootstraps the cluster. Creates one region for the whole key space on the first stores, and
-    /// a scheduler that knows about it.
+    /// Bootstraps the cluster. Creates one region that covers the whole key space, with replicas on
+    /// the first stores, and registers the region and the stores with the scheduler.
     pub(super) fn bootstrap(&self, world: &mut World) {
         let member =
             |id: u64| Peer { id: PeerId(100 + id), store_id: StoreId(id), role: PeerRole::Voter };
@@ -109,8 +110,9 @@ impl Placement {
             .is_some_and(|last_heartbeat| now <= last_heartbeat + self.options.down_after)
     }
 
-    /// Returns true if no store other than `leaving` is about to lose its peers for being down.
-    /// That requires recent heartbeats from all other stores, and no admin request in flight.
+    /// Returns true if no store other than `leaving` is at risk of being declared down and losing
+    /// its peers. All other stores must have sent a recent heartbeat, and no admin request may be
+    /// in flight.
     pub(super) fn others_are_healthy(&self, world: &World, leaving: StoreId) -> bool {
         let mut others = self.last_heartbeat.iter().filter(|(store, _)| **store != leaving);
         let (now, timeout) = (world.now(), self.options.down_after / 2);
@@ -119,7 +121,7 @@ impl Placement {
             && world.harness.last_admin_request + RPC_LATENCY_MAX < now
     }
 
-    /// Replaces a permanently lost store and returns the id of the new one.
+    /// Replaces a permanently lost store and returns the new store's ID.
     pub(super) fn replace(&mut self, old: StoreId, now: u64) -> StoreId {
         self.last_store += 1;
         let new = StoreId(self.last_store);
@@ -133,9 +135,9 @@ impl Placement {
         self.last_heartbeat.remove(&store);
     }
 
-    /// Sends a round of store heartbeats, skipping the machines in `away`. For a store that is not
-    /// running, reports its stream as closed and retries its registration if it is waiting to
-    /// start.
+    /// Sends a round of store heartbeats, skipping the machines in `excluded`. If a store is not
+    /// running, reports its heartbeat stream as closed instead, and retries its pending
+    /// registration request, if any.
     pub(super) fn send_heartbeats(&mut self, world: &mut World, away: &BTreeSet<MachineId>) {
         for machine in (0..world.harness.stores.len()).filter(|machine| !away.contains(machine)) {
             let store = world.harness.stores[machine];
@@ -187,8 +189,8 @@ impl Placement {
         known: &RegionInfo,
     ) -> Option<Bytes> {
         let region = known.region.clone();
-        // Never split at the first key. The region before it would get no writes, so losing its
-        // leader would go unnoticed.
+        // Never split at the lowest client key. The region to the left of that key would get no
+        // writes, so the loss of its leader would go unnoticed.
         let inside: Vec<&Bytes> = names
             .iter()
             .skip(1)
@@ -221,7 +223,7 @@ impl Placement {
         world.send_admin_request(leader.store_id, region, kind);
     }
 
-    /// Requests a conf change. A peer with id 0 gets a newly allocated id.
+    /// Requests a conf change. A peer with ID 0 gets a newly allocated ID.
     fn change(
         &mut self,
         world: &mut World,
@@ -245,7 +247,8 @@ impl Placement {
         }));
     }
 
-    /// Occasionally makes an unnecessary conf change to a random region.
+    /// Occasionally makes a random conf change to a random region, even though the region needs
+    /// none.
     pub(super) fn move_peer(&mut self, world: &mut World) {
         if !self.rng.chance(self.options.move_probability) {
             return;
@@ -313,7 +316,7 @@ impl Placement {
             let peers = &known.region.peers;
             let alive = peers.iter().filter(|peer| up.contains(&peer.store_id)).count();
             let at_rest = peers.iter().all(|peer| peer.role == PeerRole::Voter);
-            // Peers on down stores are kept if no other store can take them.
+            // Peers on down stores are kept if no other store is available to replace them.
             let no_store_is_free = up.len() == alive;
             let is_replicated = peers.len() == alive && alive == wanted;
             at_rest && (is_replicated || (no_store_is_free && peers.len() <= wanted))

@@ -1,6 +1,6 @@
-//! Simulates an admin recovering from quorum loss after stores have failed permanently. It gives up
-//! the lost stores and then recovers their regions, like `scheduler-server/recovery/quorum_loss.rs`
-//! does.
+//! Simulates an admin recovering from quorum loss after stores have failed permanently. The admin
+//! declares the failed stores lost and then recovers their regions. The real implementation is in
+//! `scheduler-server/recovery/quorum_loss.rs`.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +17,9 @@ use super::{machine::ProcessContext, operators, world::World};
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
     survivors: BTreeSet<StoreId>,
-    /// The key ranges that had no region at the previous check. A gap must be seen twice before it
-    /// is filled, because its region may just be moving between stores.
+    /// The key ranges that had no region at the previous check. A gap is only filled if two
+    /// consecutive checks see it, because a region that is moving between stores can briefly look
+    /// like a gap.
     seen: Vec<EmptyRegion>,
 }
 
@@ -37,7 +38,8 @@ impl Recovery {
         let lost: Vec<StoreId> = known.filter(|store| !self.survivors.contains(store)).collect();
         let gone = core.removed_stores();
         if !lost.is_empty() {
-            // The scheduler rejects this until the stores have been disconnected for long enough.
+            // The scheduler rejects this request until the stores have been disconnected for long
+            // enough.
             world.call_scheduler(Box::new(move |core, _| {
                 let _ = core.declare_stores_lost(&lost);
                 None

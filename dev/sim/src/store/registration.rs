@@ -1,5 +1,5 @@
 //! Drives each store's [`Registration`] in the simulated cluster. Clones of a store's data
-//! directory also try to register, and the scheduler must reject them.
+//! directory also try to register, and the scheduler must reject the clones.
 
 use raftstore::store::Input as StoreInput;
 use runtime::Rng;
@@ -22,19 +22,20 @@ use crate::{
     world::{Disk, MachineId},
 };
 
-/// The probability that a store begins a new incarnation with a heartbeat.
+/// The probability that a store begins a new incarnation when it sends a heartbeat.
 const INCARNATION_PROBABILITY: f64 = 0.02;
 
 /// A store, or a clone of one, that is trying to register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Registrant {
     pub(super) store: StoreId,
-    /// The store's machine. For a clone, this is the machine of the original.
+    /// The store's machine. For a clone, this is the machine of the original store.
     pub(super) machine: MachineId,
     pub(super) is_copy: bool,
 }
 
-/// Clones of store data directories, which are later started on other machines.
+/// Clones of store data directories. The clones later try to register as if they ran on other
+/// machines.
 #[derive(Debug, Default)]
 pub(super) struct Copies(Vec<(Registrant, Disks)>);
 
@@ -98,8 +99,8 @@ fn begin_incarnation(
 }
 
 impl World {
-    /// Starts registering the store on `machine`. The request is retried until it succeeds, and
-    /// only then does the store start.
+    /// Starts registering the store on `machine`. The request is retried until it succeeds, and the
+    /// store only starts after that.
     pub(super) fn register(&mut self, machine: MachineId) {
         if !self.harness.waiting.contains_key(&machine) {
             let mut rng = self.fork_rng(machine);
@@ -111,8 +112,8 @@ impl World {
         self.retry_registration(machine);
     }
 
-    /// Sends the pending registration request of `machine`, if it has one and can reach the
-    /// scheduler.
+    /// Sends the pending registration request of `machine`, if there is such a request and the
+    /// machine can reach the scheduler.
     pub(super) fn retry_registration(&mut self, machine: MachineId) {
         let Some(joining) = self.harness.waiting.get(&machine).cloned() else { return };
         let registrant = Registrant { store: joining.store.id, machine, is_copy: false };
@@ -121,7 +122,8 @@ impl World {
         }
     }
 
-    /// Returns true if the original of the given clone would respond to the scheduler.
+    /// Returns true if the store from which `copy` was cloned would respond to a probe from the
+    /// scheduler.
     fn original_responds(&self, copy: &Registrant) -> bool {
         self.harness.stores[copy.machine] == copy.store
             && self.process(copy.machine).is_some()
@@ -138,8 +140,8 @@ impl World {
 
     fn send_registration(&mut self, registrant: Registrant, joining: JoinRequest) {
         self.call_scheduler(Box::new(move |core, _| {
-            // An up-to-date clone cannot be distinguished from the original while the original is
-            // unreachable.
+            // While the original store is unreachable, the scheduler cannot tell an up-to-date
+            // clone from the original. Drop the request in that case.
             if registrant.is_copy && !joining.probe.is_duplicate && !is_outdated(core, &joining) {
                 return None;
             }
@@ -168,8 +170,8 @@ fn is_outdated(core: &Scheduler, joining: &JoinRequest) -> bool {
 }
 
 impl StoreProcess {
-    /// Sends a store heartbeat, occasionally with a new incarnation. For a new scheduler leader, it
-    /// also reports the highest ids and timestamps that the store has seen.
+    /// Sends a store heartbeat, occasionally with a new incarnation. If the scheduler leader is
+    /// new, also reports the highest IDs and timestamps that the store has seen.
     pub(super) fn heartbeat(&mut self, context: &mut ProcessContext<'_>) {
         let (store_id, machine, pid) = (self.store_id, context.machine(), context.pid());
         if !self.registration.is_pending() && context.rng.chance(INCARNATION_PROBABILITY) {
@@ -199,8 +201,8 @@ impl StoreProcess {
                 if reports_seen {
                     let scheduler = context.machine();
                     context.harness.on_seen_reported(store_id, scheduler, context.now());
-                    // A new leader only has the persisted region state, so send heartbeats for all
-                    // regions.
+                    // A new scheduler leader only knows the persisted region metadata, so ask the
+                    // store to send heartbeats for all regions.
                     context.notify(1, pid, Event::Store(Box::new(StoreInput::ReportAll)).into());
                 }
                 if is_new || kept.is_err() {

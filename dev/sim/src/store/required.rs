@@ -2,13 +2,14 @@
 
 use crate::required::Required;
 
-/// The requirements for a CI-sized batch of seeds, and the additional ones for a long run.
+/// The coverage required of a CI-sized batch of seeds, and the additional coverage required of a
+/// long run.
 pub(super) const REQUIRED: &[Required] = &[
     Required { from_seeds: 150, marks: OFTEN, counts: COUNTS },
     Required { from_seeds: 3_000, marks: RARELY, counts: &[] },
 ];
 
-/// Coverage probes that 100 seeds hit many times, named as in their `sometimes!` calls.
+/// Coverage probes that a batch of 100 seeds hits many times, named as in their `sometimes!` calls.
 const OFTEN: &[&str] = &[
     "group: the leader is deposed",
     "group: a learner is promoted to voter",
@@ -28,7 +29,7 @@ const OFTEN: &[&str] = &[
     "store: lease is suspended because followers may have applied more",
 ];
 
-/// Coverage probes that 100 seeds may miss.
+/// Coverage probes that a batch of 100 seeds may miss.
 const RARELY: &[&str] = &[
     "store: peer destruction resumes after a crash",
     "store: read is rejected because its peer was destroyed",

@@ -7,8 +7,8 @@
 //! 3. **All**: all machines recover and the clients stop. Replicas must converge, stale peers must
 //!    be destroyed, and the regions must cover the key space exactly once.
 //! 4. **Loss** (only in some runs): at least half of the stores are lost permanently, and the
-//!    cluster is recovered from the rest. It must converge again, and no data may be lost from a
-//!    region that had a surviving replica.
+//!    cluster is recovered from the surviving stores. The cluster must converge again, and a region
+//!    that had a surviving replica must not lose any data.
 //!
 //! The safety checkers run throughout all phases.
 
@@ -48,7 +48,7 @@ use crate::{
 /// The maximum number of random keys that the liveness check writes and reads.
 const LIVENESS_KEYS: usize = 60;
 
-/// The mean interval between store heartbeats and between phase checks.
+/// The mean interval of store heartbeats and of phase checks, in microseconds.
 const CHECK_INTERVAL: u64 = 200_000;
 
 /// The maximum wall clock jump, which is one hour.
@@ -411,14 +411,14 @@ impl Cluster {
         (0..self.world.len()).for_each(|machine| self.world.boot(machine));
     }
 
-    /// Returns true if the cluster can safely lose `machine`. That requires all of the following:
+    /// Returns true if the cluster can safely lose `machine`. All of the following must hold:
     ///
-    /// - All other machines are running, and no other store is about to be replaced as down.
-    /// - Every region with a peer on the machine keeps its quorum, also counting stores that were
-    ///   lost earlier.
+    /// - All other machines are running, and no other store is about to be declared down.
+    /// - Every region with a peer on the machine keeps its quorum without that peer and without the
+    ///   peers on stores that were lost earlier.
     /// - No log contains an unapplied conf change, and all peers agree on their region's epoch.
-    /// - The scheduler is not recovering from a rollback, for which it needs a report from every
-    ///   store.
+    /// - The scheduler is not recovering from a disk rollback. That recovery needs a report from
+    ///   every store.
     fn tolerates_loss_of(&self, machine: MachineId) -> bool {
         let stores = &self.world.harness.stores;
         let gone = stores[machine];
@@ -439,8 +439,8 @@ impl Cluster {
                     .peers
                     .iter()
                     .all(|peer| matches!(peer.role, PeerRole::Voter | PeerRole::Learner));
-                // Count a learner on the lost store as a voter, because it may be about to be
-                // promoted.
+                // Count a learner on the store to be lost as a voter, because the learner may be
+                // about to be promoted.
                 let counts = |peer: &&types::Peer| votes(peer) || peer.store_id == gone;
                 let voters = region.peers.iter().filter(counts);
                 let staying = voters
@@ -471,13 +471,13 @@ impl Cluster {
         if self.world.harness.has_group() && self.rng.chance(0.5) {
             let any =
                 self.world.harness.stores.len() + index(&mut self.rng, self.options.schedulers);
-            // If a member is being replaced, it must be the one to go down, because the group may
-            // already be without it.
+            // If a member is being replaced, take down that member. The group may already be
+            // running without it, and could not tolerate losing a second member.
             let machine = self.world.harness.members.replaced().unwrap_or(any);
             self.world.crash(machine);
             self.dead.insert(machine);
         }
-        // Pick a store to take down once the cluster can tolerate it.
+        // Pick a store to take down later, once the cluster can tolerate its loss.
         if self.rng.chance(0.6) {
             self.leaving = Some(index(&mut self.rng, self.world.harness.stores.len()));
         }
@@ -534,7 +534,8 @@ impl Cluster {
         self.clients.stop();
         self.txns.stop();
         self.world.network.heal();
-        // Restart these machines, because I/O queued on a stalled disk would not complete in time.
+        // Restart the machines that were taken down, because I/O queued on a stalled disk would not
+        // complete in time.
         for machine in std::mem::take(&mut self.dead) {
             self.world.crash(machine);
         }
@@ -543,7 +544,7 @@ impl Cluster {
         self.deadline = self.world.now() + self.options.liveness_bound();
     }
 
-    /// Permanently loses at least half of the stores, which costs most regions their quorum.
+    /// Permanently loses at least half of the stores, so that most regions lose their quorum.
     fn lose_majorities(&mut self) -> Verdict {
         let stores = self.world.harness.stores.clone();
         let mut machines: Vec<MachineId> = (0..stores.len()).collect();
@@ -576,11 +577,11 @@ impl Cluster {
         (0..self.world.len()).all(|machine| self.world.process(machine).is_some())
     }
 
-    /// Advances to the next phase if the current one has reached its goal.
+    /// Advances to the next phase if the current phase has reached its goal.
     fn check_phase(&mut self) -> Verdict {
         match self.phase {
             Phase::Survivors => {
-                // Take the chosen store down as soon as the cluster can tolerate it.
+                // Take the chosen store down as soon as the cluster can tolerate its loss.
                 if let Some(machine) = self.leaving
                     && self.tolerates_loss_of(machine)
                 {

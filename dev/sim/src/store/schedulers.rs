@@ -1,8 +1,9 @@
-//! Access to the simulated scheduler, which has one or three members. Its machines follow the store
-//! machines.
+//! Access to the simulated scheduler, which has one or three members. The scheduler machines are
+//! numbered after the store machines.
 //!
 //! Stores and the admin always contact the most recent leader. Clients sometimes contact a random
-//! member, which may be a stale leader. A follower forwards the request to the leader.
+//! member, which may be a follower or a stale leader. A follower forwards the request to the
+//! leader.
 
 use scheduler::{DispatchedStep, Scheduler};
 use types::Region;
@@ -45,7 +46,7 @@ impl World {
         let schedule = self.harness.options.schedule.clone();
         let member =
             self.harness.members.on(machine).expect("machine should host a scheduler member");
-        // Enable id and TSO recovery, because the disk may have been rolled back.
+        // Enable ID and TSO recovery, because the disk may have been rolled back.
         let settings = machine::settings(member, schedule, true, rng);
         let now = machine::now(self.monotonic(machine), self.wall(machine));
         let opened = SchedulerProcess::open(self.disk(machine).files(), settings, now);
@@ -98,8 +99,8 @@ impl World {
         self.schedulers().flatten().all(SchedulerProcess::has_no_deferred)
     }
 
-    /// Returns how the scheduler's view differs from `regions`, or how its members differ from each
-    /// other. Returns `None` if they all agree.
+    /// Describes the first difference between the scheduler's view and `regions`, or between the
+    /// scheduler's members. Returns `None` if there is no difference.
     pub(super) fn find_scheduler_divergence<'a>(
         &self,
         regions: impl Iterator<Item = &'a Region>,

@@ -23,11 +23,11 @@ use crate::{
 /// How long the TSO window saved in a copy of the scheduler's disk may still cover new timestamps.
 const TSO_WINDOW: Time = 4 * SECOND;
 
-/// A timestamp that is more than this many milliseconds ahead of the last persisted one indicates a
-/// clock jump.
+/// If the latest timestamp is more than this many milliseconds ahead of a store's last persisted
+/// timestamp, the clock is assumed to have jumped.
 const CLOCK_JUMP_MS: u64 = 30_000;
 
-/// A world with the store machines first, followed by the scheduler machines.
+/// A world in which the store machines are numbered first, followed by the scheduler machines.
 pub(super) type World = crate::world::World<Process>;
 
 impl World {
@@ -68,13 +68,16 @@ impl World {
         }
     }
 
-    /// Rolls the scheduler's disk back to the saved copy, or saves a copy if there is none yet.
+    /// Rolls the scheduler's disk back to the saved copy. If no copy exists yet, saves a copy
+    /// instead.
     ///
-    /// The rollback only happens once every store has persisted a timestamp beyond the copy's TSO
-    /// window, because a power loss erases the timestamps that a store has not persisted. The
-    /// persisted timestamps must also include any recent clock jump. A store serves no requests at
-    /// timestamps after a jump until it has persisted one, so a client could not have used such a
-    /// timestamp yet.
+    /// The rollback only happens if both of these conditions hold:
+    ///
+    /// - Every store has persisted a timestamp beyond the copy's TSO window. Timestamps that a
+    ///   store has seen but not persisted do not count, because a power loss erases them.
+    /// - Every store has persisted a timestamp from after the most recent clock jump. Until then,
+    ///   the store would not serve requests at the new timestamps, so no real client could have
+    ///   used them.
     pub(super) fn roll_back_scheduler(&mut self, machine: MachineId) {
         let Some((made, mut disks)) = self.harness.old_disk.take() else {
             self.harness.old_disk = Some((self.now(), self.disk_mut(machine).copy()));
@@ -108,13 +111,14 @@ impl World {
         }
     }
 
-    /// Iterates over the running stores with their machines and ids.
+    /// Iterates over the running stores with their machines and IDs.
     pub(super) fn stores(&self) -> impl Iterator<Item = (MachineId, StoreId, &StoreProcess)> {
         let of = |machine| self.store(machine).map(|store| (machine, store.store_id, store));
         (0..self.len()).filter_map(of)
     }
 
-    /// Returns the regions as the scheduler sees them, or none if there is no scheduler leader.
+    /// Returns the regions as the scheduler sees them. Returns an empty list if there is no
+    /// scheduler leader.
     pub(super) fn regions_known(&self) -> Vec<Arc<RegionInfo>> {
         let regions = self.scheduler().and_then(|core| core.scan_regions(&KeyRange::all(), 0).ok());
         regions.map(|response| response.value).unwrap_or_default()
@@ -173,8 +177,8 @@ impl World {
         is_due
     }
 
-    /// Returns the leader's machine and the region that contains `key`. If several peers claim
-    /// leadership, the highest version and term win.
+    /// Returns the region that contains `key`, along with its leader's machine. If several peers
+    /// claim leadership, picks the peer with the highest region version and then the highest term.
     pub(super) fn leader_of(&self, key: &[u8]) -> Option<(MachineId, Region)> {
         let mut best: Option<((u64, u64), MachineId, &Region)> = None;
         for (machine, _, process) in self.stores() {

@@ -24,22 +24,23 @@ impl MachineClock {
         MachineClock { offset, rate_ppm, wall_offset }
     }
 
-    /// Returns the monotonic reading at `now`. It never decreases.
+    /// Returns the monotonic reading at `now`. The reading never decreases.
     pub fn monotonic(&self, now: Time) -> u64 {
         let gained = i128::from(now) * i128::from(self.rate_ppm) / 1_000_000;
         let elapsed = i128::from(now) + gained;
         self.offset + u64::try_from(elapsed).expect("elapsed time should not be negative")
     }
 
-    /// Returns the wall clock reading at `now`, in microseconds. It may jump in either direction.
+    /// Returns the wall clock reading at `now`, in microseconds. The reading may jump in either
+    /// direction.
     pub fn wall(&self, now: Time) -> i64 {
         let monotonic =
             i64::try_from(self.monotonic(now)).expect("clock reading should fit in i64");
         monotonic + self.wall_offset
     }
 
-    /// Returns the virtual time that this clock needs to advance by `local` microseconds. It rounds
-    /// up, so that timers never fire early.
+    /// Returns how much virtual time passes while this clock advances by `local` microseconds. The
+    /// result is rounded up, so that timers never fire early.
     pub fn world_duration(&self, local: u64) -> Time {
         let rate = u128::try_from(1_000_000 + i64::from(self.rate_ppm))
             .expect("clock rate should be positive");
@@ -73,7 +74,7 @@ mod tests {
                 for start in [0, 1, 12_345] {
                     let end = start + clock.world_duration(local);
                     let elapsed = clock.monotonic(end) - clock.monotonic(start);
-                    assert!(local <= elapsed && elapsed <= local + 4, "{rate} {local} {elapsed}");
+                    assert!(local <= elapsed && elapsed <= local + 4, "timer of {local} us fired after {elapsed} us at a drift of {rate} ppm");
                 }
             }
         }

@@ -1,9 +1,9 @@
 //! A simulated disk: a file system that loses unsynced writes in a crash, plus a latency model.
 //!
 //! [`SimFs`] decides, sector by sector, whether an unsynced write survives a crash, is lost or is
-//! torn. Any other persistent state of a machine, such as an engine or in-flight jobs, belongs to
-//! its [`Disk`] implementation. Injecting an fsync error or a power cut marks the disk as *faulty*.
-//! I/O errors are then expected, and a process exit is treated like a power loss.
+//! torn. A machine's [`Disk`] implementation holds any other persistent state, such as an engine or
+//! in-flight jobs. Injecting an fsync error or a power cut marks the disk as *faulty*. On a faulty
+//! disk, I/O errors are expected, and a process exit is treated like a power loss.
 
 use std::path::Path;
 
@@ -100,19 +100,21 @@ impl Files {
         self.stalled_until = until;
     }
 
-    /// Makes an fsync fail after `successes` more successful ones.
+    /// Lets the next `successes` fsyncs succeed and makes the following fsync fail.
     pub fn fail_sync(&mut self, successes: u64) {
         self.is_faulty = true;
         self.fs.fail_sync(successes);
     }
 
-    /// Cuts the power during the operation that follows the next `operations` operations.
+    /// Lets the next `operations` operations complete and cuts the power during the following
+    /// operation.
     pub fn cut_power_after(&mut self, operations: u64) {
         self.is_faulty = true;
         self.fs.cut_power_after(operations);
     }
 
-    /// Returns true if a fault was injected, so that I/O errors are expected.
+    /// Returns true if an fsync error or a power cut was injected, in which case I/O errors are
+    /// expected.
     pub fn is_faulty(&self) -> bool {
         self.is_faulty
     }

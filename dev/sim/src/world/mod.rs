@@ -3,10 +3,11 @@
 //!
 //! The world is independent of Raft. A process is a state machine that implements [`Node`]. It
 //! receives inputs and uses its [`Context`] to send messages, access its disk and set timers. Raft
-//! nodes, stores and schedulers are all simulated this way. Anything that happens outside the
-//! machines, such as client requests, admin operations and faults, is an *action*. The scenario
-//! that owns the world schedules actions, gets each one back when it is due, and may then modify
-//! the world freely.
+//! nodes, stores and schedulers are all simulated this way.
+//!
+//! Anything that happens outside the machines, such as a client request, an admin operation or a
+//! fault, is an *action*. The scenario that owns the world schedules actions. When an action is
+//! due, [`World::step`] returns it to the scenario, which may then modify the world freely.
 //!
 //! There is one thread, one queue and no real clock, so the same seed always produces the same run.
 //! Timers and other local events are addressed to a [`ProcessId`], and are dropped if that process
@@ -57,8 +58,8 @@ pub trait Node: Sized {
     /// Handles an input. All side effects go through `context`.
     fn handle(&mut self, input: Self::Input, context: &mut Context<'_, Self>);
 
-    /// Handles an input while the process is frozen. A returned input is queued until the process
-    /// resumes.
+    /// Handles an input while the process is frozen. Returns the input to queue until the process
+    /// resumes, if any.
     fn handle_frozen(
         &mut self,
         _scope: FreezeScope,
@@ -71,8 +72,8 @@ pub trait Node: Sized {
     /// Called when the process resumes, before its queued inputs are delivered.
     fn wake(&mut self, _context: &mut Context<'_, Self>) {}
 
-    /// Called when an input cannot be delivered. A returned input is passed to the sending process,
-    /// if there is one.
+    /// Called when an input cannot be delivered. Returns an optional notification, which is passed
+    /// to the sending process if that process is still running.
     fn undelivered(_input: Self::Input, _harness: &mut Self::Harness) -> Option<Self::Input> {
         None
     }
@@ -87,7 +88,7 @@ pub enum FreezeScope {
     Core,
 }
 
-/// Identifies one process from start to exit. A restarted process gets a new id.
+/// Identifies one process from start to exit. A restarted process gets a new ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessId {
     /// The machine that the process runs on.
@@ -124,7 +125,7 @@ pub struct Context<'a, N: Node> {
 }
 
 impl<N: Node> Context<'_, N> {
-    /// Returns the id of this process.
+    /// Returns the ID of this process.
     pub fn pid(&self) -> ProcessId {
         self.pid
     }
@@ -144,8 +145,8 @@ impl<N: Node> Context<'_, N> {
         self.clock.wall(self.now)
     }
 
-    /// Returns the global virtual time. It is meant for disks, the network and checkers. The code
-    /// under test must not base decisions on it.
+    /// Returns the global virtual time, for use by disks, the network and checkers. The code under
+    /// test must not base decisions on this time.
     pub fn now(&self) -> Time {
         self.now
     }
@@ -158,8 +159,8 @@ impl<N: Node> Context<'_, N> {
         }
     }
 
-    /// Schedules a message from this process to arrive at `time`. It is dropped if the link is
-    /// blocked at that time.
+    /// Schedules a message from this process to arrive at `time`. The message is dropped if the
+    /// link is blocked at that time.
     pub fn deliver_at(&mut self, time: Time, to: MachineId, message: N::Message) {
         self.queue.schedule(time, Event::Message { from: self.pid, to, message });
     }
@@ -187,7 +188,7 @@ impl<N: Node> Context<'_, N> {
     }
 
     /// Makes the process exit after the current input, for example because an fsync failed. The
-    /// scenario may restart it.
+    /// scenario may restart the process.
     pub fn stop(&mut self) {
         *self.stop_requested = true;
     }
@@ -197,7 +198,7 @@ impl<N: Node> Context<'_, N> {
         *self.freeze_for = Some(duration);
     }
 
-    /// Writes a line to the text trace, if it is enabled.
+    /// Writes a line to the text trace, if printing is enabled.
     pub fn line(&self, text: impl FnOnce() -> String) {
         self.trace.line(self.now, || format!("  m{} {}", self.pid.machine, text()));
     }
@@ -214,7 +215,7 @@ struct Machine<N: Node> {
     frozen: Option<Frozen<N>>,
 }
 
-/// The state of a frozen process, which queues incoming inputs along with their senders.
+/// The state of a frozen process. Incoming inputs are queued here along with their senders.
 struct Frozen<N: Node> {
     scope: FreezeScope,
     waiting: Vec<(Option<ProcessId>, N::Input)>,
@@ -229,7 +230,7 @@ pub struct WorldOptions {
     pub network: NetworkOptions,
     /// The disk options, which apply to all machines.
     pub disk: DiskOptions,
-    /// One clock per machine. This also determines the number of machines.
+    /// One clock per machine. The number of clocks determines the number of machines.
     pub clocks: Vec<MachineClock>,
     /// Whether to print a trace.
     pub text: TraceText,
@@ -309,7 +310,8 @@ impl<N: Node> World<N> {
         &self.machines[machine].disk
     }
 
-    /// Returns a machine's disk, to inject faults or to replace it while the machine is down.
+    /// Returns a machine's disk, for injecting faults or for replacing the disk while the machine
+    /// is down.
     pub fn disk_mut(&mut self, machine: MachineId) -> &mut N::Disk {
         &mut self.machines[machine].disk
     }
@@ -359,7 +361,7 @@ impl<N: Node> World<N> {
         std::mem::take(&mut self.stopped)
     }
 
-    /// Starts a process on an idle machine and delivers `begin` as its first input.
+    /// Starts a process on an idle machine and delivers `first_input` to it.
     pub fn start(&mut self, machine: MachineId, process: N, begin: N::Input) {
         let slot = &mut self.machines[machine];
         assert!(slot.process.is_none(), "machine {machine} already runs a process");
@@ -370,14 +372,16 @@ impl<N: Node> World<N> {
         self.input(machine, begin);
     }
 
-    /// Cuts a machine's power. Its disk keeps all fsynced data and an arbitrary part of the rest.
+    /// Cuts a machine's power. The disk keeps all fsynced data and an arbitrary part of the
+    /// unsynced data.
     pub fn crash(&mut self, machine: MachineId) {
         self.trace.line(self.now, || format!("m{machine} loses power"));
         self.end(machine);
         self.machines[machine].disk.crash();
     }
 
-    /// Kills a machine's process. Its writes survive, even without fsync.
+    /// Kills a machine's process. The machine stays up, so even unsynced writes survive, unless a
+    /// disk fault was injected.
     pub fn kill(&mut self, machine: MachineId) {
         self.trace.line(self.now, || format!("m{machine} is killed"));
         self.end(machine);
@@ -392,8 +396,8 @@ impl<N: Node> World<N> {
         slot.disk = N::Disk::new(slot.disk.files_mut().emptied());
     }
 
-    /// Freezes a machine's process, or part of it, for `duration`. The clock keeps running.
-    /// Incoming inputs are queued and delivered in a burst when the process resumes.
+    /// Freezes a machine's process, or only its core thread, for `duration`. The clock keeps
+    /// running. Incoming inputs are queued and delivered in a burst when the process resumes.
     pub fn freeze(&mut self, machine: MachineId, duration: Time, scope: FreezeScope) {
         let pid = self.pid(machine);
         let slot = &mut self.machines[machine];
@@ -466,8 +470,8 @@ impl<N: Node> World<N> {
         None
     }
 
-    /// Calls `act` on a machine's process, even if it is frozen. Returns `None` if no process is
-    /// running.
+    /// Calls `act` on a machine's process, even if the process is frozen. Returns `None` if no
+    /// process is running.
     pub fn with<T>(
         &mut self,
         machine: MachineId,
@@ -500,7 +504,7 @@ impl<N: Node> World<N> {
         Some(result)
     }
 
-    /// Returns the id of the current or most recent process on `machine`.
+    /// Returns the ID of the current or most recent process on `machine`.
     fn pid(&self, machine: MachineId) -> ProcessId {
         ProcessId { machine, number: self.machines[machine].starts }
     }
@@ -510,8 +514,8 @@ impl<N: Node> World<N> {
         slot.process.is_some() && slot.starts == pid.number
     }
 
-    /// Delivers an input to a machine. The input is queued if the process is frozen, and bounced if
-    /// no process is running.
+    /// Delivers an input to a machine. The input is queued if the process is frozen, and reported
+    /// as undelivered if no process is running.
     fn deliver(&mut self, from: Option<ProcessId>, to: MachineId, input: N::Input) {
         if self.machines[to].process.is_none() {
             return self.bounce(from, input);
@@ -543,7 +547,7 @@ impl<N: Node> World<N> {
     fn end(&mut self, machine: MachineId) {
         let slot = &mut self.machines[machine];
         slot.process = None;
-        // Notify the senders of queued messages that they were not delivered.
+        // Notify the senders of queued messages that those messages were not delivered.
         let waiting = slot.frozen.take().map(|frozen| frozen.waiting).unwrap_or_default();
         for (from, input) in waiting.into_iter().filter(|(from, _)| from.is_some()) {
             self.bounce(from, input);

@@ -93,8 +93,8 @@ impl Network {
         self.options = options;
     }
 
-    /// Returns the arrival times of a message sent at `now`: none if it is lost, and two if it is
-    /// duplicated.
+    /// Returns the arrival times of a message sent at `now`. The list is empty if the message is
+    /// lost, and has two entries if the message is duplicated.
     pub fn send(&mut self, now: Time, from: usize, to: usize) -> Vec<Time> {
         self.counters.sent += 1;
         if self.links[self.link(from, to)].blocked {
@@ -113,8 +113,8 @@ impl Network {
         times
     }
 
-    /// Returns true if an arriving message can be delivered. Otherwise, counts the message as
-    /// blocked.
+    /// Returns true if an arriving message can be delivered. If the link is blocked, counts the
+    /// message as blocked and returns false.
     pub fn lets_through(&mut self, from: usize, to: usize) -> bool {
         let blocked = self.links[self.link(from, to)].blocked;
         self.counters.blocked += u64::from(blocked);
@@ -127,7 +127,8 @@ impl Network {
         self.links[link].blocked = blocked;
     }
 
-    /// Isolates a machine from all others in the given direction, or reconnects it.
+    /// Isolates a machine from all other machines in the given direction, or reconnects the
+    /// machine.
     pub fn set_isolated(&mut self, machine: usize, side: Side, isolated: bool) {
         for other in (0..self.machines).filter(|&other| other != machine) {
             if side != Side::Out {

@@ -10,9 +10,9 @@ pub type Time = u64;
 /// How events with the same timestamp are ordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TieBreak {
-    /// In the order in which they were scheduled.
+    /// Events run in the order in which they were scheduled.
     Fifo,
-    /// In random order.
+    /// Events run in random order.
     Random,
 }
 
@@ -30,7 +30,7 @@ struct Entry<E> {
     time: Time,
     tie: u64,
     number: u64,
-    /// Boxed to keep entries cheap to move within the heap.
+    /// The event is boxed to keep entries cheap to move within the heap.
     event: Box<E>,
 }
 

@@ -85,8 +85,8 @@ impl Node for Counter {
 fn world(seed: u64, tie_break: TieBreak, faulty: bool) -> World<Counter> {
     let mut network = NetworkOptions::healthy(100, 500);
     if faulty {
-        // Each received message triggers another, so loss must exceed duplication to keep traffic
-        // bounded.
+        // Each received message triggers another message, so the loss rate must exceed the
+        // duplication rate to keep traffic bounded.
         (network.loss, network.duplicate) = (0.07, 0.03);
         network.reorder = 0.1;
     }
@@ -147,7 +147,7 @@ fn timers_follow_machine_clock() {
     assert!(timers(2) < timers(0) && timers(0) < timers(1));
     for (machine, expected) in [1000_u64, 1040, 960].into_iter().enumerate() {
         let drift = timers(machine).abs_diff(expected);
-        assert!(drift <= 2, "m{machine}: {}", timers(machine));
+        assert!(drift <= 2, "m{machine} fired {} timers, expected about {expected}", timers(machine));
     }
 }
 

@@ -67,8 +67,8 @@ impl Trace {
         self.hash = mix(self.hash ^ value);
     }
 
-    /// Returns true if [`line`](Trace::line) prints anything. Check this before building expensive
-    /// output.
+    /// Returns true if [`line`](Trace::line) prints anything. Callers can check this to avoid
+    /// building expensive output.
     pub fn is_printed(&self) -> bool {
         self.text == TraceText::Print
     }

@@ -1,28 +1,28 @@
 //! Interoperability tests in which nodes of the `raft` crate ("ours") and of raft-rs 0.7 ("theirs")
 //! form one group and must agree.
 //!
-//! Each implementation leads, follows and elects the other, which exposes behaviour that only one
-//! of them has and messages that they interpret differently. Time is virtual, and each run is
-//! determined by its seed. Set `RAFT_MIXED_SEED` to replay one seed and print its trace. Set
+//! Each implementation leads, follows and votes for the other. This exposes behaviour that only one
+//! implementation has, and messages that the two interpret differently. Time is virtual, and each
+//! run is determined by its seed. Set `RAFT_MIXED_SEED` to replay one seed and print its trace. Set
 //! `RAFT_MIXED_SEEDS` to change the number of seeds; the default takes a few seconds.
 //!
 //! The world, the clients and the admin are in `mixed/`. A raft-rs driver has three duties that a
-//! driver of our core does not. It must report the status of every snapshot, apply a snapshot
-//! before doing anything else, and make a leader step down when it is no longer a voter. The code
-//! explains each of these where it performs them.
+//! driver of our core does not have. It must report the status of every snapshot, apply a snapshot
+//! before doing anything else, and make a leader step down when that leader is no longer a voter.
+//! Each duty is explained in a comment where the driver performs it.
 //!
 //! # Message translation
 //!
 //! `from`, `to` and `term` are copied unless noted otherwise. Read index requests in raft-rs have
-//! no term, so they get the sender's term. Both implementations start from a snapshot at an index
-//! above 0, as both require.
+//! no term, so they get the sender's term. Both implementations require a group to start from a
+//! snapshot at an index above 0.
 //!
 //! | ours | raft-rs | notes |
 //! |---|---|---|
 //! | `Append` | `MsgAppend` | Equivalent. |
 //! | `AppendResponse`, accepted | `MsgAppendResponse` | Equivalent. For a leader with a stale term, raft-rs accepts index 0 while ours rejects it; both only convey the newer term. Without pre-vote and check-quorum raft-rs sends nothing, so the test synthesises the response. |
 //! | `AppendResponse`, rejected: `index`, hint's `index` and `term` | `reject`: `index`, `reject_hint`, `log_term` | Equivalent. Both find the last index whose term is not above the requested one. |
-//! | the hint `NEEDS_SNAPSHOT` | a hint at index 0 | The raft-rs leader finds that index compacted and sends a snapshot. |
+//! | the hint `NEEDS_SNAPSHOT` | a hint at index 0 | Index 0 is always compacted, so the raft-rs leader sends a snapshot. |
 //! | - | `request_snapshot` | A raft-rs driver can request a snapshot explicitly. These tests never do. |
 //! | `Vote`, `transfer` | `MsgRequestVote`, `context` | Equivalent. raft-rs takes the commit index only from requests that it rejects, and ours from all requests. `priority` is 0. |
 //! | `PreVote` | `MsgRequestPreVote` | Equivalent. Both use the sender's term plus one. |
@@ -33,13 +33,13 @@
 //! | `Snapshot` | `MsgSnapshot` | Equivalent. Members are sorted, because raft-rs stores them in hash sets. |
 //! | `TimeoutNow` | `MsgTimeoutNow` | Equivalent. |
 //! | `TransferLeader`, `target` | `MsgTransferLeader`, `from` | raft-rs puts the transferee in the sender field. |
-//! | `ReadIndex`, `id` | `MsgReadIndex`, the entry's data | Our reader and read id are encoded as bytes, and a raft-rs context is mapped to a number. raft-rs followers forward these requests. |
+//! | `ReadIndex`, `id` | `MsgReadIndex`, the entry's data | Our requester's node ID and read ID are encoded as bytes, and a raft-rs context is mapped to a number. raft-rs followers forward these requests. |
 //! | `ReadIndexResponse` | `MsgReadIndexResp` | As above. raft-rs cannot reject a read, so a rejection is dropped. |
 //! | an entry of kind `ConfChange` | `EntryConfChangeV2`, `EntryConfChange` | The same change in two encodings. An empty change leaves a joint configuration, but in raft-rs only with the `Auto` transition. |
 //! | `Node::report_unreachable`, `Node::report_snapshot` | `MsgUnreachable`, `MsgSnapStatus` | Local messages from a driver to its own node, which are never sent. |
 //! | - | `MsgPropose` | Never sent, because proposals are made on the leader. |
 //!
-//! Leases are not tested, because they require all members to give the same guarantee.
+//! Leases are not tested, because a lease is only safe if all members give the same guarantee.
 
 mod checker;
 mod disk;

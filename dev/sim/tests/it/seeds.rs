@@ -1,4 +1,4 @@
-//! Runs a few seeds of each simulation in a debug build, to check that they pass and are
+//! Runs a few seeds of each simulation in a debug build, to check that the simulations pass and are
 //! deterministic.
 //!
 //! For long runs, use `cargo run --release -p sim -- run`, as described in

@@ -2,9 +2,10 @@
 //! back before that store has applied the split.
 //!
 //! The store's applier is stalled throughout. The store learns from other peers that its peer of
-//! the parent region was removed, and then receives messages for the new region, which it has never
-//! seen. When it finally applies the split, the result must not replace the newer peer. Random
-//! faults alone only produce this sequence once in a few hundred seeds.
+//! the parent region was removed. It then receives messages for the new region, which it has never
+//! seen, and creates a peer for that region. When the store finally applies the split, the split
+//! must not replace the newer peer. Random faults alone only produce this sequence once in a few
+//! hundred seeds.
 
 use scheduler::RegionInfo;
 use types::{Bytes, Peer, PeerId, PeerRole, RegionId, StoreId};
@@ -25,7 +26,7 @@ pub(super) struct RoundTrip {
     store: StoreId,
     /// The parent region.
     old: RegionId,
-    /// The start key of the new region, which is the one that moves.
+    /// The start key of the new region. This is the region whose peer moves.
     new: Bytes,
     has_left: bool,
     /// The time at which the applier resumes and the sequence is abandoned.
@@ -55,8 +56,8 @@ impl Placement {
         let store = region.peers.iter().find(follows)?.store_id;
         let machine = world.harness.machine_of(store)?;
         let new = self.split_somewhere(world, names, &known)?;
-        // Stall long enough for the old peer to lose contact with its leader and ask the others
-        // whether it is still a member.
+        // Stall long enough for the parent region's peer to lose contact with its leader and ask
+        // the other peers whether it is still a member.
         let until = world.now() + self.rng.range(8 * SECOND..20 * SECOND);
         world.with(machine, |process, _| process.stall_applier(until));
         Some(RoundTrip { store, old: region.id, new, has_left: false, until })

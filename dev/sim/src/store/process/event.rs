@@ -29,7 +29,7 @@ use crate::{
 #[derive(Clone)]
 pub(in crate::store) struct Envelope {
     pub(super) message: Box<StoreMessage>,
-    /// The snapshot file, and the sending process that is notified of its delivery.
+    /// The snapshot file, and the sending process. The sender is notified of the delivery status.
     pub(super) file: Option<(Bytes, ProcessId)>,
 }
 
@@ -51,8 +51,8 @@ pub(in crate::store) enum Event {
     Txn(Box<TxnCall>),
     /// A direct input to the store core, from `storage`, the scheduler or the admin.
     Store(Box<Input<WriteResult>>),
-    /// A log fsync has completed. Holds the ticket if the fsync was already performed when it was
-    /// requested.
+    /// A log fsync has completed. Holds the resulting ticket if the driver already performed the
+    /// fsync when it was requested. With `None`, the driver performs the fsync now.
     LogSync(Option<Ticket>),
     EngineSync,
     Apply,
@@ -68,7 +68,7 @@ pub(in crate::store) enum Event {
     /// A reader thread has taken its engine snapshot and now checks the lease.
     LeaseRead(Box<Request>, ReadStamp, Arc<dyn Snapshot>),
     CheckSplit(SplitJob),
-    /// The input batch is complete, so its outputs can be processed.
+    /// The input batch has ended, so the store's outputs can be processed.
     BatchEnd,
     /// The scheduler has accepted the store's newest incarnation, or has rejected the store.
     RegistrationResult(Result<Option<Incarnation>, scheduler::Error>),
@@ -84,7 +84,8 @@ impl Event {
         }
     }
 
-    /// Handles an undeliverable event. A returned event is passed to the sender.
+    /// Handles an event that could not be delivered. Returns a notification for the sender, if the
+    /// sender needs one.
     pub(in crate::store) fn undelivered(self, harness: &mut Harness) -> Option<Event> {
         match self {
             Event::Envelope(envelope) => return Some(Event::Undelivered(envelope)),

@@ -1,10 +1,10 @@
 //! Drives one store in virtual time, using the real store core, Raft log, applier, snapshots and
 //! request path.
 //!
-//! The store core emits outputs and is notified when they complete. This driver delays each
-//! completion by an amount derived from the seed: log and engine fsyncs, applying entries,
-//! delivering apply results, building and sending snapshots, and passing a read from the store to
-//! the engine.
+//! The store core emits outputs that request I/O, and is notified when the I/O completes. This
+//! driver delays each completion by an amount derived from the seed. The delayed steps are log and
+//! engine fsyncs, applying entries, delivering apply results, building and sending snapshots, and
+//! passing a read from the store to the engine.
 
 mod event;
 mod reads;
@@ -46,15 +46,16 @@ pub(super) use self::{
     txns::FIRST_TOKEN,
 };
 
-/// In runs with input batching, the mean time in microseconds that a store collects inputs, and the
-/// probability that an input starts a batch.
+/// Parameters for runs with input batching. `BATCH_WINDOW` is the mean time in microseconds for
+/// which a store collects inputs. `BATCH_PROBABILITY` is the probability that an input starts a
+/// batch.
 const BATCH_WINDOW: u64 = 300;
 const BATCH_PROBABILITY: f64 = 0.3;
 
 /// The result of a step. An error stops the process.
 type StepResult<T = ()> = Result<T, Failure>;
 
-/// A fatal error, along with the property that it violates.
+/// A fatal error, along with the name of the property that the error violates.
 struct Failure(&'static str, Error);
 
 trait OrViolates<T> {
@@ -81,7 +82,7 @@ pub(super) struct StoreProcess {
     /// The applier is stalled until this time.
     pub(super) applier_stalled_until: Time,
     syncs_log: bool,
-    /// Whether another log fsync is needed after the one in flight.
+    /// Whether another log fsync is needed after the in-flight fsync completes.
     syncs_log_again: bool,
     /// The region state that is published to reader threads.
     views: Arc<Views>,
@@ -90,14 +91,14 @@ pub(super) struct StoreProcess {
     clock_reading: u64,
     tick_times: TickTimes,
     missed_ticks: u64,
-    /// Whether the store is collecting a batch of inputs. Their outputs are processed together
-    /// later.
+    /// Whether the store is collecting a batch of inputs. The outputs are only processed when the
+    /// batch ends.
     is_batching: bool,
     /// The number of snapshots being sent.
     sends: usize,
     pub(super) registration: Registration,
-    /// The transactional request path. `driver` connects it to the store, and `futures` holds its
-    /// in-flight requests.
+    /// The transactional request path. `driver` connects the request path to the store core, and
+    /// `futures` holds the in-flight requests.
     pub(super) storage: Storage,
     driver: Driver,
     futures: Tasks,
@@ -181,7 +182,8 @@ impl StoreProcess {
         stop_on_error(done, context);
     }
 
-    /// Handles an event while the process or its core thread is frozen. A returned event is queued.
+    /// Handles an event while the process or its core thread is frozen. Returns the event if it
+    /// must be queued until the process resumes.
     pub(super) fn handle_frozen(
         &mut self,
         scope: FreezeScope,
@@ -210,7 +212,7 @@ impl StoreProcess {
         stop_on_error(done, context);
     }
 
-    /// Synchronises the process's clock with the machine's.
+    /// Sets the process's clock to the machine's current time.
     fn set_clock(&mut self, context: &ProcessContext<'_>) {
         let now = context.monotonic();
         self.clock.advance(Duration::from_micros(now.saturating_sub(self.clock_reading)));

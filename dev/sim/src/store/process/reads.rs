@@ -19,12 +19,12 @@ use crate::{
     },
 };
 
-/// The length of an encoded key is a multiple of this.
+/// The length of a memcomparable-encoded key is a multiple of this group size.
 const ENCODED_GROUP: usize = 9;
 
 impl StoreProcess {
-    /// Runs the next step of a reader thread. A returned event must be handled by the store's core
-    /// thread.
+    /// Runs the next step of a reader thread. Returns an event if the store's core thread must take
+    /// over the request.
     pub(super) fn step_reader(
         &mut self,
         event: Event,
@@ -58,7 +58,7 @@ impl StoreProcess {
     }
 
     /// Serves a read from `snapshot` if the lease and the epoch are valid. Returns false if the
-    /// read must go through the store instead.
+    /// read must go through the store core instead.
     fn read_by_lease(
         &mut self,
         request: &Request,
@@ -82,8 +82,8 @@ impl StoreProcess {
         true
     }
 
-    /// Serves a read that the store has approved. Like every reader, it takes the engine snapshot
-    /// first and then validates the region state within it.
+    /// Serves a read that the store core has approved. As in production, the reader takes the
+    /// engine snapshot first, and then validates the region state that is stored in the snapshot.
     pub(super) fn read(
         &mut self,
         token: Token,
@@ -111,7 +111,8 @@ impl StoreProcess {
 
 /// Keeps only the pairs that non-transactional clients wrote.
 fn raw(pairs: Pairs) -> Vec<(Bytes, Bytes)> {
-    // Transactional keys have a timestamp suffix, so their length differs.
+    // Transactional keys have an 8-byte timestamp suffix, so their length is not a multiple of the
+    // group size.
     let is_raw = |cf: Cf, key: &Bytes| cf == Cf::Default && key.len().is_multiple_of(ENCODED_GROUP);
     let raw = pairs.into_iter().filter(|(cf, key, _)| is_raw(*cf, key));
     raw.map(|(_, key, value)| (key, value)).collect()

@@ -75,8 +75,8 @@ impl StoreProcess {
         self.input(Input::Message(message), context)
     }
 
-    /// Handles an undelivered message. The store is always notified of a failed snapshot, but only
-    /// sometimes of other messages.
+    /// Handles an undelivered message. The store core is always notified of an undelivered
+    /// snapshot, but only sometimes of other undelivered messages.
     pub(super) fn on_undelivered(
         &mut self,
         envelope: Envelope,

@@ -1,7 +1,8 @@
 //! Polls the futures in which `storage` executes transactional requests on a store.
 //!
-//! As in the multi-threaded server, these futures run outside the store's core. They read published
-//! views and engine snapshots, and their requests reach the core after a short delay.
+//! As in the multi-threaded server, these futures run outside the store core. They read the
+//! published region views and engine snapshots, and their requests reach the store core after a
+//! short delay.
 
 use raftstore::store::{Input, RequestKind, Token};
 

@@ -18,7 +18,8 @@ impl StoreProcess {
             return Ok(());
         }
         self.syncs_log = true;
-        // The data may become durable long before the completion is reported.
+        // Sometimes fsync right away, because data may become durable long before the completion is
+        // reported.
         let done = match context.rng.chance(0.5) {
             true => Some(self.log_writer.sync().or_violates("log fsync succeeds")?),
             false => None,
@@ -44,8 +45,8 @@ impl StoreProcess {
         self.input(Input::LogSynced(ticket), context)
     }
 
-    /// Runs a bounded amount of log maintenance. It is skipped during an fsync, which occupies the
-    /// same thread.
+    /// Runs a bounded amount of log maintenance. Does nothing while an fsync is in flight, because
+    /// maintenance and fsyncs share one thread in production.
     pub(super) fn maintain(&mut self, context: &mut ProcessContext<'_>) -> StepResult {
         if self.syncs_log {
             return Ok(());
@@ -59,7 +60,8 @@ impl StoreProcess {
         job: SplitJob,
         context: &mut ProcessContext<'_>,
     ) -> StepResult {
-        // Keys that are not valid encoded keys are used as they are.
+        // `KeyEncoding::Encoded` strips the timestamp suffix from transactional keys. It also works
+        // for the non-transactional clients' keys, which have no suffix and are left unchanged.
         let limits = &context.harness.options.store.split;
         let found = job.run(&*context.disk.engine, limits, KeyEncoding::Encoded);
         let found = found.or_violates("split check succeeds")?;

@@ -1,9 +1,9 @@
 //! A transactional client that drives the state machines of `client::txn` in virtual time, as the
 //! gRPC driver does in production.
 //!
-//! Each command from a state machine becomes a [`Call`], which handles routing and retries, and
-//! each RPC of a call becomes a simulated event. The client may crash between any two steps,
-//! leaving its locks for other clients to resolve.
+//! Each command from a state machine becomes a [`Call`], which handles routing and retries. Each
+//! RPC of a call becomes a simulated event. The client may crash between any two steps, leaving its
+//! locks for other clients to resolve.
 
 use std::{
     cell::{Cell, RefCell},
@@ -56,16 +56,16 @@ struct ClientOptions {
     think: Time,
     /// The probability of crashing at each step.
     crash_probability: f64,
-    /// The timeout for a single RPC. `timeout` applies to a whole operation.
+    /// The timeout for a single RPC. The `timeout` field below applies to a whole operation.
     attempt: Duration,
     timeout: Duration,
     /// The TTL of the client's locks.
     ttl: Duration,
-    /// Whether replicas track a resolved timestamp, which stale reads need.
+    /// Whether replicas track a resolved timestamp. Stale reads are impossible without one.
     supports_stale_reads: bool,
 }
 
-/// One transactional client, from its start until it crashes.
+/// One transactional client. It lives until it crashes, and is then replaced by a new client.
 pub(super) struct Client {
     number: usize,
     port: TxnPort,
@@ -141,7 +141,7 @@ impl Client {
         self.port.sleep(time).await;
     }
 
-    /// Asks the scheduler to advance the safe point to `wanted`. The request may be lost.
+    /// Asks the scheduler to advance the safe point to `target`. The request may be lost.
     pub(super) async fn safe_point(&self, wanted: TimeStamp) {
         self.network_delay().await;
         let (reply, response) = port::oneshot();
@@ -149,7 +149,7 @@ impl Client {
         response.await;
     }
 
-    /// Spawns a background task, which is dropped if this client crashes.
+    /// Spawns a background task. The task is dropped if this client crashes.
     pub(super) fn spawn(&self, body: impl Future<Output = ()> + 'static) {
         self.spawn_queue.borrow_mut().push((self.number, Box::pin(body)));
     }
@@ -160,7 +160,7 @@ impl Client {
         self.port.sleep(time).await;
     }
 
-    /// Crashes the client at random. If it has crashed, this never returns.
+    /// Crashes the client at random. The future never completes if the client has crashed.
     async fn maybe_crash(&self) {
         if self.is_dead.get() || self.rng().chance(self.config.crash_probability) {
             if !self.is_dead.replace(true) {
@@ -170,7 +170,7 @@ impl Client {
         }
     }
 
-    /// Fetches a timestamp that is greater than all previously issued ones.
+    /// Fetches a timestamp that is greater than all previously issued timestamps.
     pub(super) async fn timestamp(&self) -> Result<TimeStamp> {
         self.network_delay().await;
         let (reply, response) = port::oneshot();
@@ -266,13 +266,14 @@ impl Client {
             let client = Rc::clone(self);
             self.spawn(async move {
                 client.maybe_crash().await;
-                // If this fails, other transactions resolve the locks when they encounter them.
+                // If the command fails, other transactions resolve the remaining locks when they
+                // encounter those locks.
                 let _ = client.run(command, client.config.timeout).await;
             });
         }
     }
 
-    /// Runs a command across all regions that hold its keys.
+    /// Runs a command on all regions that contain the command's keys.
     async fn run(self: &Rc<Client>, command: Command, timeout: Duration) -> Result<TxnResponse> {
         let options =
             CallOptions { timeout, attempt: self.config.attempt, ..CallOptions::default() };

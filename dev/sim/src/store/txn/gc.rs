@@ -13,22 +13,23 @@ use crate::world::Time;
 /// GC settings.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::store) struct GcOptions {
-    /// The interval in microseconds at which the safe point is advanced and at which stores poll
-    /// for it.
+    /// The GC interval in microseconds. The safe point is advanced, and stores poll for the safe
+    /// point, at this interval.
     pub(in crate::store) every: Time,
-    /// The GC lifetime in milliseconds, which also limits the duration of a transaction. It must
-    /// exceed the time that a client spends checking the outcome of a commit. Otherwise the commit
-    /// record could be collected first, and the client would conclude that the transaction was
-    /// rolled back.
+    /// The GC lifetime in milliseconds, which also limits the duration of a transaction. The
+    /// lifetime must exceed the time that a client spends checking the outcome of a commit. With a
+    /// shorter lifetime, GC could remove the commit record during the check, and the client would
+    /// wrongly conclude that the transaction was rolled back.
     pub(in crate::store) lifetime_ms: u64,
 }
 
 /// Advances the safe point periodically.
 ///
-/// Before the safe point moves, all locks of transactions that may commit below it must be
-/// resolved, because GC may then remove the primary's commit record that decides their outcome. A
-/// full scan at the new safe point achieves this. It waits for transactions that are committing,
-/// and any transaction whose lock it bypasses will commit at a later timestamp.
+/// Once the safe point moves, GC may remove commit records below it. A secondary lock cannot be
+/// resolved without its primary's commit record, so the locks of all transactions that may commit
+/// below the new safe point must be resolved first. A full scan at the new safe point resolves
+/// them. The scan waits for transactions that are committing. If the scan bypasses a lock, that
+/// lock's transaction will commit above the safe point.
 pub(super) async fn advance_safe_point(client: Rc<Client>, options: GcOptions) {
     loop {
         client.sleep(options.every).await;

@@ -1,5 +1,5 @@
-//! Records every committed version as the replicas apply it. The checker needs its own copy,
-//! because GC removes the versions that old reads must be verified against.
+//! Records every committed version as the replicas apply it. The checker verifies reads against
+//! this copy, because GC removes old versions from the stores.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +22,7 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// Returns true if the value is too long to be inlined in the write record, so that it is
+    /// Returns true if the value is too long to be inlined in the write record. Long values are
     /// stored in the default column family.
     pub(super) fn has_long_value(&self) -> bool {
         self.value.as_ref().is_some_and(|value| txn::SHORT_VALUE_MAX < value.len())
@@ -46,8 +46,8 @@ pub(super) struct History {
 pub(in crate::store) struct SharedHistory(Arc<Mutex<History>>);
 
 impl SharedHistory {
-    /// Records the changes that a replica applies. Every replica reports the same changes, and the
-    /// first report is kept.
+    /// Records the changes that a replica applies. All replicas report the same changes, so only
+    /// the first report of each version is kept.
     pub(in crate::store) fn record(&self, changes: &[Modify]) {
         let mut history = self.lock();
         for change in changes {
@@ -101,7 +101,7 @@ impl History {
         self.violation.clone().map_or(Ok(()), Err)
     }
 
-    /// Returns the value that `lock` writes if it commits.
+    /// Returns the value that `lock` writes if its transaction commits.
     pub(super) fn value_of(&self, key: &Bytes, lock: &txn::Lock) -> Option<Bytes> {
         let long_value = || self.values.get(&(key.clone(), lock.start_ts)).cloned();
         lock.short_value.clone().or_else(long_value)
@@ -113,7 +113,7 @@ impl History {
         before.find(|(_, version)| version.kind != WriteKind::Lock)?.1.value.as_ref()
     }
 
-    /// Returns the commit timestamp of transaction `start_ts` on `key`, if it committed there.
+    /// Returns the timestamp at which transaction `start_ts` committed `key`, if it did.
     pub(super) fn commit_of(&self, key: &Bytes, start_ts: TimeStamp) -> Option<TimeStamp> {
         let mut versions = self.versions.get(key)?.iter();
         versions.find(|(_, version)| version.start_ts == start_ts).map(|(commit_ts, _)| *commit_ts)

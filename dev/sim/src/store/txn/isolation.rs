@@ -1,10 +1,12 @@
 //! Checks that transactions were atomic and ran under snapshot isolation.
 //!
-//! At the end of a run, the outcome and commit timestamp of every transaction are known from the
-//! applied writes and the remaining locks. A remaining lock is decided by its primary or, with
-//! async commit, by all of the transaction's keys. Each transaction is then checked against that
-//! history. The outcome reported to its client must be correct, each read must match the state at
-//! its timestamp, and no other transaction may have written the same keys concurrently.
+//! At the end of a run, the applied writes and the remaining locks determine the outcome and commit
+//! timestamp of every transaction. For a remaining lock, the outcome follows from the state of the
+//! primary key. With async commit, it follows from the state of all of the transaction's keys.
+//!
+//! Each transaction is then checked against the resulting history. The outcome reported to the
+//! client must be correct, each read must match the state at its timestamp, and no other
+//! transaction may have written the same keys concurrently.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,8 +27,8 @@ use crate::{
     store::invariants::Pairs,
 };
 
-/// Checks all transactions. `stored` is the final content of all regions. GC may have removed any
-/// versions from it that are not visible at or above `safe_point`.
+/// Checks all transactions. `stored` is the final content of all regions. It may lack versions that
+/// are not visible at or above `safe_point`, because GC may have removed those versions.
 pub(super) fn check_all(
     history: &SharedHistory,
     (stored, safe_point): (&Pairs, TimeStamp),
@@ -95,7 +97,8 @@ fn check_gc(history: &History, stored: &Pairs, safe_point: TimeStamp) -> Verdict
     Ok(())
 }
 
-/// Adds the remaining locks of committed transactions to the history as versions.
+/// Resolves the locks that remain at the end of the run. Each lock of a committed transaction is
+/// added to the history as a version.
 fn resolve_locks(history: &mut History, stored: &Pairs) -> Verdict {
     let mut locks = BTreeMap::new();
     for (_, at, value) in stored.iter().filter(|(cf, ..)| *cf == Cf::Lock) {
@@ -120,8 +123,8 @@ fn resolve_locks(history: &mut History, stored: &Pairs) -> Verdict {
     Ok(())
 }
 
-/// Returns the commit timestamp of an async-commit transaction, provided that all of its keys were
-/// prewritten.
+/// Returns the commit timestamp of an async-commit transaction, or `None` unless all of its keys
+/// were prewritten.
 fn async_commit_ts(
     history: &History,
     locks: &BTreeMap<Bytes, Lock>,

@@ -1,8 +1,9 @@
 //! Transactions in the cluster simulation, from the client's state machines to the request path of
 //! `storage`.
 //!
-//! Both ends are production code, connected by the simulated network. The simulator polls all
-//! `async` code (`tasks.rs`), and futures only wait for simulated events (`port.rs`).
+//! The client and the request path are both production code, connected by the simulated network.
+//! The simulator polls all `async` code (`tasks.rs`), and futures only wait for simulated events
+//! (`port.rs`).
 //!
 //! | file | purpose |
 //! |---|---|
@@ -68,17 +69,18 @@ pub(super) enum Effect {
     Later(Later),
     /// Fetches a timestamp from the scheduler.
     Timestamp(Sender<TimeStamp>),
-    /// Advances the scheduler's safe point to at least the given timestamp, and returns the result.
+    /// Advances the scheduler's safe point to at least the given timestamp, and responds with the
+    /// resulting safe point.
     SafePoint(TimeStamp, Sender<TimeStamp>),
     /// Looks up a region or store in the scheduler.
     Lookup(RouteQuery, Sender<RouteReply>),
     /// Delivers a request to a store after the given delay.
     Send(Time, StoreId, Box<TxnCall>),
-    /// Adds an edge to the wait-for graph, and responds only if it creates a deadlock.
+    /// Adds an edge to the wait-for graph, and responds only if the edge creates a deadlock.
     Detect(WaitFor, Sender<KeyError>),
     /// Removes an edge from the wait-for graph.
     Forget(WaitFor),
-    /// Records the timestamp that a store has just persisted, and when the store requested it.
+    /// Records the timestamp that a store has just persisted, as (time of the request, timestamp).
     Recorded(StoreId, (Time, TimeStamp)),
     /// Crashes a client immediately.
     CrashClient(usize),
@@ -95,7 +97,7 @@ pub(super) struct TxnCall {
     pub(super) context: RequestContext,
     pub(super) command: Command,
     pub(super) reply: Sender<Result<TxnResponse, CallError>>,
-    /// Whether the store cancels the request when the client abandons it.
+    /// Whether the store cancels the request if the client stops waiting for the response.
     pub(super) is_cancelled: bool,
 }
 
@@ -124,11 +126,11 @@ pub(super) struct Txns {
     recorder: Rc<RefCell<Recorder>>,
     /// The number of clients created so far.
     clients: usize,
-    /// The client that advances the safe point.
+    /// The number of the client that advances the safe point.
     collector: usize,
     unserved: Rc<RefCell<BTreeSet<Bytes>>>,
     futures: Tasks,
-    /// The machine that leads the first region, and its wait-for graph.
+    /// The machine that hosts the first region's leader, and that machine's wait-for graph.
     waits: (Option<MachineId>, Deadlocks),
     stops: bool,
 }
@@ -169,10 +171,11 @@ impl Txns {
         self.futures.spawn(self.clients, body);
     }
 
-    /// Starts the liveness check after faults have ended. Every key must be locked, read and
-    /// released again.
+    /// Starts the liveness check after faults have ended. For every key, a transaction must lock
+    /// the key, read it and release the lock.
     pub(super) fn require_progress(&mut self, world: &mut World) {
-        // Tasks from an earlier check may keep running, but they update the old set.
+        // Create a new set, so that tasks still running from an earlier check cannot affect this
+        // check.
         self.unserved = Rc::new(RefCell::new(self.keys.all().into_iter().collect()));
         for key in self.keys.all() {
             let client = Rc::new(self.client(world).without_crashes());
@@ -212,7 +215,7 @@ impl Txns {
         }
     }
 
-    /// Polls futures and performs their effects until all of them are waiting for an event.
+    /// Polls futures and performs their effects until every future is waiting for an event.
     pub(super) fn run_until_idle(&mut self, world: &mut World) {
         world.harness.port.set_now(world.now());
         loop {
@@ -282,8 +285,8 @@ impl Txns {
                 }
             }
             Effect::Detect(edge, reply) => {
-                // As in the server, the store that leads the first region holds the graph, and each
-                // new leader starts with an empty one.
+                // As in the server, the store that leads the first region holds the wait-for graph.
+                // Each new leader starts with an empty graph.
                 let leader = world.leader_of(&[]).map(|(machine, _)| machine);
                 if leader != self.waits.0 {
                     self.waits = (leader, Deadlocks::new());

@@ -1,8 +1,8 @@
 //! Connects futures to the simulation, providing virtual time and one-shot channels.
 //!
 //! The request path of `storage` and the simulated clients are `async` code that the simulator
-//! polls (`tasks.rs`). Everything that they wait for is an event in the simulator's queue, so no
-//! real threads or clocks are involved.
+//! polls (`tasks.rs`). These futures only wait for events in the simulator's queue, so no real
+//! threads or clocks are involved.
 
 use std::{
     fmt,
@@ -25,7 +25,7 @@ pub(in crate::store) struct Port<W>(Arc<Inner<W>>);
 #[derive(Debug)]
 struct Inner<W> {
     now: AtomicU64,
-    /// Whether any effects are queued. This avoids taking the lock after every event.
+    /// Whether any effects are queued. Checking this flag avoids taking the lock after every event.
     has_effects: AtomicBool,
     effects: Mutex<Vec<W>>,
 }
@@ -89,7 +89,8 @@ impl<W: From<Later>> Port<W> {
         .await;
     }
 
-    /// Runs a callback after `micros` microseconds, even if the caller has been dropped by then.
+    /// Runs a callback after `micros` microseconds, even if the calling future has been dropped by
+    /// then.
     pub(in crate::store) fn later(&self, micros: Time, then: Box<dyn FnOnce() + Send>) {
         self.emit(W::from(Later { at: self.now() + micros, then }));
     }
@@ -103,7 +104,7 @@ pub(in crate::store) struct Later {
 
 impl fmt::Debug for Later {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Later").field("at", &self.at).finish_non_exhaustive()
+        f.debug_struct("ScheduledCallback").field("at", &self.at).finish_non_exhaustive()
     }
 }
 
@@ -113,14 +114,14 @@ struct Slot<T> {
     value: Option<T>,
     is_over: bool,
     waker: Option<Waker>,
-    /// Whether the receiver was dropped. The waker below belongs to a sender that is waiting for
-    /// this.
+    /// Whether the receiver was dropped. `closed_waker` wakes a sender that is waiting in
+    /// [`Sender::closed`].
     is_closed: bool,
     closed: Option<Waker>,
 }
 
-/// The sending half of a one-shot channel. Dropping it without sending resolves the receiver to
-/// `None`.
+/// The sending half of a one-shot channel. If the sender is dropped without sending, the receiver
+/// resolves to `None`.
 #[derive(Debug)]
 pub(in crate::store) struct Sender<T>(Arc<Mutex<Slot<T>>>);
 
@@ -198,7 +199,8 @@ impl<T> Future for Receiver<T> {
     }
 }
 
-/// Waits for either future to complete. If both are ready, `first` wins.
+/// Waits for either future to complete. Returns `Ok` with the output of `first`, or `Err` with the
+/// output of `second`. If both are ready, `first` takes precedence.
 pub(in crate::store) async fn either<A, B>(
     first: impl Future<Output = A>,
     second: impl Future<Output = B>,
@@ -211,7 +213,8 @@ pub(in crate::store) async fn either<A, B>(
     .await
 }
 
-/// Waits for any of `futures` to complete, removes it and returns its output.
+/// Waits for any of `futures` to complete, removes that future from the list and returns its
+/// output.
 pub(in crate::store) async fn next<T>(futures: &mut Vec<Pin<Box<dyn Future<Output = T>>>>) -> T {
     std::future::poll_fn(|cx| {
         for at in 0..futures.len() {

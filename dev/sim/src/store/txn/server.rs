@@ -41,8 +41,8 @@ impl KeyModePinner for PinTxnMode {
     }
 }
 
-/// Executes a request and sends the response. A cancellable request is dropped at its current await
-/// point when the client abandons it, like a handler whose connection closes.
+/// Executes a request and sends the response. If the client abandons a cancellable request, the
+/// request is dropped at its current await point, like a gRPC handler whose connection closes.
 pub(in crate::store) async fn serve(storage: Storage, port: TxnPort, call: TxnCall) {
     let TxnCall { context, command, reply, is_cancelled } = call;
     let store = Store { storage: &storage, port: &port, context: &context };
@@ -55,8 +55,8 @@ pub(in crate::store) async fn serve(storage: Storage, port: TxnPort, call: TxnCa
     }
 }
 
-/// Supplies a store with a timestamp to advance its resolved timestamp, as requested at tick
-/// `since`.
+/// Fetches a timestamp and runs the lock scan that advances the store's resolved timestamps.
+/// `since` is the tick at which the store core requested the scan.
 pub(in crate::store) async fn resolve(storage: Storage, since: u64) {
     if let Some(ts) = storage.ts_to_resolve().await {
         storage.resolve(since, ts).expect("memory engine read should succeed");

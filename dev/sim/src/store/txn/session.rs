@@ -1,5 +1,5 @@
-//! An application-level API for one transaction, which records its reads, writes and outcome for
-//! the checker.
+//! An application-level API for one transaction. It records the transaction's reads, writes and
+//! outcome for the checker.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -34,9 +34,11 @@ pub(super) struct Record {
 #[derive(Clone, Debug)]
 pub(super) struct LockedKey {
     pub(super) key: Bytes,
-    /// The lock's `for_update_ts`. No other transaction wrote the key after it.
+    /// The lock's `for_update_ts`. No other transaction may commit a write to the key between this
+    /// timestamp and the release of the lock.
     pub(super) as_of: TimeStamp,
-    /// The value that was returned with the lock, if one was requested.
+    /// The value that was returned with the lock. The outer `None` means that no value was
+    /// requested.
     pub(super) value: Option<Option<Bytes>>,
 }
 
@@ -83,7 +85,7 @@ pub(super) struct Session {
     core: Transaction,
     recorder: Rc<RefCell<Recorder>>,
     number: usize,
-    /// Dropping this stops the transaction's lock heartbeats.
+    /// Dropping this sender stops the transaction's lock heartbeats.
     heartbeat_guard: Option<Sender<()>>,
 }
 
@@ -147,9 +149,9 @@ impl Session {
         Ok(keys.iter().map(value).collect())
     }
 
-    /// Reads a key and ensures that no other transaction changes it before the commit. A
-    /// pessimistic transaction gets the latest value, and an optimistic one gets the value at its
-    /// start timestamp.
+    /// Reads a key and ensures that no other transaction changes the key before the commit. A
+    /// pessimistic transaction reads the latest value. An optimistic transaction reads the value at
+    /// its start timestamp.
     pub(super) async fn get_for_update(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
         if self.core.locking() == Locking::Optimistic {
             let value = self.get(key).await?;
@@ -200,8 +202,8 @@ impl Session {
         Ok(())
     }
 
-    /// Commits the transaction and returns its commit timestamp, or `None` if it had nothing to
-    /// write.
+    /// Commits the transaction and returns its commit timestamp, or `None` if the transaction had
+    /// nothing to write.
     pub(super) async fn commit(mut self) -> Result<Option<TimeStamp>> {
         let mut plan = self.core.commit_plan();
         plan.ttl = self.client.ttl();

@@ -1,5 +1,4 @@
-//! A deterministic executor. It only polls futures that were woken, in the order in which they were
-//! woken.
+//! A deterministic executor. It only polls futures that were woken, in the order of their wake-ups.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +11,8 @@ use std::{
     task::{Context, Wake, Waker},
 };
 
-/// The client that owns a task. Its tasks are dropped when it crashes. Tasks on a store use 0.
+/// The number of the client that owns a task. A client's tasks are dropped when the client crashes.
+/// Tasks on a store use owner 0.
 pub(in crate::store) type Owner = usize;
 
 /// The future that a task runs.
@@ -68,7 +68,7 @@ pub(in crate::store) struct Tasks {
 }
 
 impl Tasks {
-    /// Adds a task. It is first polled by the next [`run`](Tasks::run).
+    /// Adds a task. The task is first polled by the next call to [`run`](Tasks::run).
     pub(in crate::store) fn spawn(&mut self, owner: Owner, body: Body) {
         self.last += 1;
         let waker = TaskWaker { task: self.last, woken: Arc::clone(&self.woken) };
@@ -78,7 +78,7 @@ impl Tasks {
 
     /// Drops all tasks of `owner`.
     pub(in crate::store) fn cancel(&mut self, owner: Owner) {
-        // Drop the tasks one at a time, because dropping one may wake others.
+        // Drop the tasks one at a time, because dropping a task may wake other tasks.
         let gone: Vec<u64> =
             self.tasks.iter().filter(|(_, task)| task.owner == owner).map(|(id, _)| *id).collect();
         for id in gone {

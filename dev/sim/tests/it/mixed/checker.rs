@@ -90,7 +90,8 @@ impl Checker {
         is_new
     }
 
-    /// Checks a hard state that became durable. Returns the candidate if it contains a new vote.
+    /// Checks a hard state that became durable. Returns the candidate's ID if the hard state
+    /// contains a new vote.
     pub(crate) fn persisted(&mut self, id: u64, state: HardState) -> Option<u64> {
         if state.vote == 0 {
             return None;
@@ -195,7 +196,7 @@ impl Checker {
             && self.committed[(position.0 - BASE_INDEX - 1) as usize].0.term == position.1
     }
 
-    /// Checks that no entry was lost, given that all members have applied their whole log up to
+    /// Checks that no entry was lost. All members must have applied their whole log, which ends at
     /// `index`.
     pub(crate) fn ended(&self, index: u64) {
         let last = self.acknowledged.last().copied().unwrap_or(0);

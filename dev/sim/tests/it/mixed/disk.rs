@@ -1,5 +1,5 @@
-//! Log storage for both implementations. It uses our types, which are converted when raft-rs reads
-//! them.
+//! Log storage for both implementations. The data is stored in our types and converted when raft-rs
+//! reads it.
 //!
 //! Writes are visible to the node immediately. The machine keeps a separate copy that holds only
 //! the durable data.

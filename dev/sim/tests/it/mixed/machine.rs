@@ -1,5 +1,5 @@
-//! A simulated machine with a Raft node, the durable copy of its log, and a state machine whose
-//! updates are durable immediately.
+//! A simulated machine with a Raft node, the durable copy of the node's log, and a state machine.
+//! Updates to the state machine are durable immediately.
 
 use std::collections::VecDeque;
 
@@ -27,7 +27,7 @@ pub(crate) struct Machine {
     pub(crate) state: u64,
     pub(crate) writes: VecDeque<Write>,
     pub(crate) to_apply: VecDeque<Entry>,
-    /// The implementation that sent the latest snapshot.
+    /// The implementation that sent the latest snapshot to this node.
     pub(crate) snapshot_from: Option<Kind>,
     /// The implementation and term of the leader that last sent `TimeoutNow` to this node.
     pub(crate) transfer_from: Option<(Kind, u64)>,
@@ -47,8 +47,8 @@ pub(crate) struct Synced {
 }
 
 impl Machine {
-    /// Creates a machine for an initial member of the group, or an uninitialised one if `conf` is
-    /// empty.
+    /// Creates a machine for an initial member of the group. If `conf` is empty, the node starts
+    /// uninitialised instead.
     pub(crate) fn new(id: u64, kind: Kind, settings: Settings, conf: &ConfState) -> Machine {
         let mut durable = MemStorage::default();
         let mut applied = 0;
@@ -129,12 +129,13 @@ impl Machine {
         if let Some(node) = &mut self.node
             && 0 < self.applied
         {
-            // This fails harmlessly if the snapshot is already current.
+            // Ignore the error that is returned if the snapshot is already current.
             let _ = node.disk_mut().log.create_snapshot(self.applied, conf, data);
         }
     }
 
-    /// Compacts the log down to the last `keep` applied entries, once there are enough to remove.
+    /// Compacts the log down to the last `keep` applied entries. Does nothing unless that would
+    /// remove more than `keep` entries.
     pub(crate) fn compact(&mut self, keep: u64) {
         let Some(node) = &mut self.node else { return };
         let index = self.applied.saturating_sub(keep);

@@ -19,7 +19,8 @@ pub(crate) struct Envelope {
     payload: AnyMessage,
 }
 
-/// The message delay once faults have ended. It is constant, so that messages arrive in order.
+/// The message delay once faults have ended. The delay is constant, so that messages arrive in
+/// order.
 const HEALTHY_DELAY: u64 = TICK / 20;
 
 impl World {
@@ -66,8 +67,8 @@ impl World {
         self.after(delay, Event::Arrives(envelope));
     }
 
-    /// Drops a message and sometimes notifies the sender. raft-rs must always be told of a lost
-    /// snapshot, or it waits forever. Our core retries by itself.
+    /// Drops a message and sometimes notifies the sender. A raft-rs sender must always be notified
+    /// of a lost snapshot, or it would wait forever. Our core retries by itself.
     fn lose(&mut self, envelope: &Envelope) {
         let &Envelope { from, to, .. } = envelope;
         let kind = self.machines[&from].kind;

@@ -52,8 +52,8 @@ pub(crate) enum AnyMessage {
     Theirs(pb::Message),
 }
 
-/// A Ready from either implementation. Its writes are already visible in the node's storage, but
-/// not yet durable.
+/// A Ready from either implementation. The Ready's writes are already visible in the node's
+/// storage, but not yet durable.
 #[derive(Debug, Default)]
 pub(crate) struct Work {
     pub(crate) number: u64,
@@ -186,7 +186,7 @@ impl AnyNode {
     }
 
     /// Steps the node with a message. The node must accept every valid message, except for
-    /// responses from peers that it no longer knows.
+    /// responses from peers that are no longer in its configuration.
     pub(crate) fn step(&mut self, any_message: AnyMessage) {
         match (self, any_message) {
             (AnyNode::Ours(node), AnyMessage::Ours(message)) => match node.step(message) {
@@ -231,7 +231,8 @@ impl AnyNode {
     pub(crate) fn transfer_leader(&mut self, target: u64) {
         match self {
             AnyNode::Ours(node) => {
-                // This is rejected if there is no leader or the target is not a voter.
+                // Ignore the error that is returned if there is no leader or the target is not a
+                // voter.
                 let _ = node.transfer_leader(target);
             }
             AnyNode::Theirs(node) => node.raw.transfer_leader(target),
@@ -241,7 +242,8 @@ impl AnyNode {
     pub(crate) fn read_index(&mut self, context: u64) {
         match self {
             AnyNode::Ours(node) => {
-                // This is rejected if there is no leader or the leader cannot serve reads yet.
+                // Ignore the error that is returned if there is no leader or the leader cannot
+                // serve reads yet.
                 let _ = node.read_index(context);
             }
             AnyNode::Theirs(node) => node.raw.read_index(number_to_bytes(context).to_vec()),
@@ -297,8 +299,8 @@ impl AnyNode {
         }
     }
 
-    /// Notifies the node that Ready `number` and all earlier ones are durable. `snapshot` is the
-    /// index of the snapshot that was applied with it, or 0.
+    /// Notifies the node that Ready `number` and all earlier Readies are durable. `snapshot` is the
+    /// index of the snapshot in that Ready, or 0 if there is none.
     pub(crate) fn persisted(&mut self, number: u64, snapshot: u64) {
         match self {
             AnyNode::Ours(node) => node.persisted(number),
@@ -381,9 +383,10 @@ impl TheirNode {
         node
     }
 
-    /// Overrides the randomized election timeout to keep runs deterministic. raft-rs samples it
-    /// from a thread-local generator whenever the election timer resets. This resamples it at the
-    /// same points, which do not depend on the value that raft-rs chose.
+    /// Overrides the randomized election timeout to keep runs deterministic. raft-rs samples the
+    /// timeout from a thread-local generator whenever the election timer resets. This function
+    /// resamples the timeout from the seeded generator at each reset. The reset times do not depend
+    /// on the value that raft-rs chose.
     fn replace_timeout(&mut self) {
         if self.raw.raft.election_elapsed == 0 {
             let shortest = u64::from(ELECTION_TICKS);
@@ -442,9 +445,9 @@ impl TheirNode {
         };
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Leader && !conf.is_voter(raft.id) {
-            // raft-rs would remain the leader and panic on its next commit. Its drivers must
-            // transfer leadership beforehand or step down here. Our core keeps leading until the
-            // other nodes know of the change.
+            // Step down, because raft-rs would remain the leader and panic on its next commit. A
+            // raft-rs driver must either transfer leadership beforehand or step down here. Our core
+            // needs no such help, and keeps leading until the other nodes know of the change.
             let term = raft.term;
             raft.become_follower(term, INVALID_ID);
         }

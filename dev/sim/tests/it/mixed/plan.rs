@@ -28,14 +28,14 @@ pub(crate) enum Act {
     LateSnapshot,
 }
 
-/// A test scenario. Its `name` seeds the random stream, and must match the test's name for the
-/// replay command to work.
+/// A test scenario. `name` seeds the random stream. It must match the test's name for the replay
+/// command to work.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     /// The actions and their relative weights.
     pub(crate) acts: &'static [(Act, u64)],
-    /// How often each group shape runs with each combination of pre-vote and check-quorum. See
+    /// How many times each group shape runs with each combination of pre-vote and check-quorum. See
     /// [`ROUND`].
     pub(crate) rounds: u64,
     /// The maximum time between two actions.
@@ -51,15 +51,16 @@ pub(crate) struct Scenario {
 /// The parameters of one run, derived from a scenario and a seed.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// The initial members, with ids starting at 1.
+    /// The initial members, with IDs starting at 1.
     pub(crate) members: &'static [Kind],
-    /// The nodes that may join later, with ids following those of the members.
+    /// The nodes that may join later. Their IDs follow the IDs of the initial members.
     pub(crate) spares: &'static [Kind],
     pub(crate) settings: Settings,
     /// The message loss rate. `duplicates` is the duplication rate.
     pub(crate) loss: f64,
     pub(crate) duplicates: f64,
-    /// The maximum delays for a message, an fsync and an apply, where `TICK` is one tick.
+    /// The maximum delays for a message, an fsync and an apply, in virtual time units (see
+    /// [`TICK`]).
     pub(crate) delay_max: u64,
     pub(crate) sync_max: u64,
     pub(crate) apply_max: u64,
@@ -95,9 +96,9 @@ impl Scenario {
 impl Plan {
     /// Returns the number of ticks within which the group must converge after faults have ended.
     ///
-    /// Without pre-vote, a candidate that cannot win still raises the term, which resets the
-    /// election timers of raft-rs nodes. If only one node can win, the election time is unbounded,
-    /// although long delays are increasingly unlikely.
+    /// The bound is much higher without pre-vote. A candidate that cannot win then still raises the
+    /// term, and each new term resets the election timers of raft-rs nodes. If only one node can
+    /// win, the election time is unbounded, although long delays are increasingly unlikely.
     pub(crate) fn recovery_ticks_max(&self) -> u64 {
         if self.settings.pre_vote { 200 } else { 2000 }
     }

@@ -18,7 +18,7 @@ use super::values::{
 /// Translates messages, and remembers the contexts that must be echoed back unchanged.
 ///
 /// Read contexts in raft-rs are byte strings that are returned in heartbeat responses, while our
-/// heartbeat rounds and read ids are numbers. Each raft-rs context is therefore assigned a number
+/// heartbeat rounds and read IDs are numbers. Each raft-rs context is therefore assigned a number
 /// when it is first seen.
 #[derive(Debug, Default)]
 pub(crate) struct Translator {
@@ -58,8 +58,9 @@ impl Translator {
                 Theirs { index, commit, ..plain(Type::MsgAppendResponse) }
             }
             MessageBody::AppendResponse { index, commit, reject: Some(hint) } => {
-                // A node that needs a snapshot has an empty log, so hint at index 0. The raft-rs
-                // leader finds that index compacted, because every group starts from a snapshot.
+                // A node that needs a snapshot has an empty log, so hint at index 0. Index 0 is
+                // always compacted because every group starts from a snapshot, so the raft-rs
+                // leader sends a snapshot.
                 let hint = match hint == RejectHint::NEEDS_SNAPSHOT {
                     true => RejectHint { index: 0, term: 0 },
                     false => hint,
@@ -117,7 +118,7 @@ impl Translator {
                 let context: Vec<u8> = [from.to_be_bytes(), id.to_be_bytes()].concat();
                 let entry = raft_rs::eraftpb::Entry { data: context.into(), ..Default::default() };
                 // Read index requests in raft-rs must not have a term, because followers forward
-                // them.
+                // these requests.
                 Theirs { term: 0, entries: vec![entry].into(), ..plain(Type::MsgReadIndex) }
             }
             MessageBody::ReadIndexResponse { id, index } => {
@@ -130,8 +131,8 @@ impl Translator {
         })
     }
 
-    /// Translates a raft-rs message for one of our nodes. The sender's id and term are passed in,
-    /// because not every message carries them.
+    /// Translates a raft-rs message for one of our nodes. The sender's ID and term are passed in,
+    /// because not every raft-rs message carries them.
     pub(crate) fn for_ours(
         &mut self,
         sender: u64,
@@ -198,8 +199,8 @@ impl Translator {
             | Type::MsgSnapStatus
             | Type::MsgCheckQuorum => unreachable!("local messages are never sent"),
         })];
-        // raft-rs includes the commit index in a vote rejection. Our core sends it as a separate
-        // message.
+        // raft-rs includes the commit index in a vote rejection. Our core expects the commit index
+        // in a separate message.
         if is_vote_rejection(message) && message.commit != 0 && message.commit_term != 0 {
             let (index, term) = (message.commit, message.commit_term);
             translated.push(plain(MessageBody::Committed { index, term }));
@@ -207,11 +208,11 @@ impl Translator {
         translated
     }
 
-    /// Translates a read index request. It may have been forwarded, in which case `from` is the
-    /// original requester.
+    /// Translates a read index request. If the request was forwarded, `from` is the original
+    /// requester.
     fn read_for_ours(&mut self, sender_term: u64, message: &Theirs) -> Vec<Message> {
         if message.from == message.to {
-            return Vec::new(); // The requester is now the leader, and our core only takes its own reads from its driver.
+            return Vec::new(); // Our core accepts its own reads only from its driver.
         }
         let context = &message.entries[0].data;
         let id = match our_read(context) {
@@ -245,14 +246,14 @@ impl Translator {
     }
 }
 
-/// Synthesises the response that tells a stale sender about the newer `term`, where our core would
-/// send one but raft-rs does not.
+/// Synthesises the response that tells a stale sender about the newer `term`, in the cases where
+/// our core would respond but raft-rs does not.
 ///
-/// - raft-rs never responds to a stale candidate. The only node that can win could then be ignored
-///   indefinitely, as long as another node that cannot win raises the term equally fast.
-/// - raft-rs only responds to a stale leader with pre-vote or check-quorum (`responds_to_leaders`).
-///   A learner with a newer term would then ignore the leader forever, because it never campaigns
-///   and so never spreads its term.
+/// - raft-rs never responds to a stale candidate. Suppose that only one node can win the election.
+///   Its requests could be ignored indefinitely if another node raises the term equally fast.
+/// - raft-rs only responds to a stale leader if pre-vote or check-quorum is enabled
+///   (`responds_to_leaders`). Without a response, a learner with a newer term would ignore the
+///   leader forever, because a learner never campaigns and so never spreads its term.
 pub(crate) fn stale_term_response(
     message: &Theirs,
     term: u64,
@@ -276,7 +277,7 @@ fn is_vote_rejection(message: &Theirs) -> bool {
     is_response && message.reject
 }
 
-/// Decodes the requester and the read id, if `context` belongs to a read from one of our nodes.
+/// Decodes the requester and the read ID, if `context` belongs to a read from one of our nodes.
 fn our_read(context: &[u8]) -> Option<(u64, u64)> {
     let (from, id) = context.split_at_checked(8).filter(|(_, id)| id.len() == 8)?;
     Some((bytes_to_number(from), bytes_to_number(id)))

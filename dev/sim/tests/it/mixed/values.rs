@@ -54,7 +54,8 @@ pub(crate) fn entry_to_ours(entry: &pb::Entry) -> Entry {
 pub(crate) fn change_to_theirs(change: &ConfChange) -> pb::ConfChangeV2 {
     let transition = match change.transition {
         // Our core treats any empty change as leaving the joint configuration. raft-rs only does so
-        // with `Auto`, and would otherwise enter one.
+        // with the `Auto` transition. With any other transition, raft-rs would enter a joint
+        // configuration.
         _ if change.changes.is_empty() => pb::ConfChangeTransition::Auto,
         Transition::Auto => pb::ConfChangeTransition::Auto,
         Transition::JointImplicit => pb::ConfChangeTransition::Implicit,

@@ -21,7 +21,7 @@ const PROPOSAL_TIMEOUT: u64 = 20 * TICK;
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
     acknowledged: usize,
-    /// The index and term of the pending proposal, and when it was made.
+    /// The pending proposal, as ((index, term), time of the proposal).
     proposal: Option<((u64, u64), u64)>,
     /// The nodes that have completed a read.
     pub(crate) readers: BTreeSet<u64>,
@@ -86,7 +86,7 @@ impl World {
         (!leaders.is_empty()).then(|| self.pick(&leaders))
     }
 
-    /// Picks the target of a fault. Half of the time it is a leader.
+    /// Picks the target of a fault, preferring a leader half of the time.
     fn pick_victim(&mut self) -> u64 {
         let ids = self.ids();
         match self.some_leader() {
@@ -112,7 +112,7 @@ impl World {
         }
     }
 
-    /// Requests a leader transfer, either on the leader or on a follower that forwards it.
+    /// Requests a leader transfer, either on the leader or on a follower that forwards the request.
     fn transfer(&mut self) {
         let ids = self.ids();
         let recipient = match self.some_leader() {
@@ -161,9 +161,9 @@ impl World {
             Transition::Auto
         };
         let change = ConfChange { transition, changes, context: bytes::Bytes::new() };
-        // Never make a raft-rs node the only voter. It would become leader before its vote and log
-        // are durable, so after a power loss it could lead the same term again with different
-        // entries.
+        // Never make a raft-rs node the only voter. Such a node would become leader before its vote
+        // and log are durable, so after a power loss it could lead the same term again with
+        // different entries.
         let may_decide = |voters: &[u64]| match voters {
             [] => false,
             [only] => self.machines[only].kind == Kind::Ours,
@@ -209,8 +209,8 @@ impl World {
         }
     }
 
-    /// Drives the liveness check after faults have ended. It commits a few proposals, reads on
-    /// every member, and leaves any joint configuration.
+    /// Drives the liveness check after faults have ended. The check commits a few proposals, reads
+    /// on every member, and leaves any joint configuration.
     fn drive_liveness(&mut self) {
         let now = self.now;
         if let Some((position, since)) = self.liveness.proposal {
@@ -246,7 +246,8 @@ impl World {
     }
 
     /// Stops removed nodes once all members have applied the leader's whole log. Until then, a
-    /// member may still need their votes, or a pending change may add them back.
+    /// member may still need the removed nodes' votes, or a pending conf change may add those nodes
+    /// back.
     fn stop_removed_nodes(&mut self, leader: u64, conf: &ConfState) {
         let last = self.view(leader).map_or(0, |view| view.last);
         if !conf.members().iter().all(|id| self.machines[id].applied == last) {

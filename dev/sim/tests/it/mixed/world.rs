@@ -28,12 +28,12 @@ use super::{
 pub(crate) enum Event {
     Tick(u64),
     Arrives(Envelope),
-    /// A machine's oldest write becomes durable. Like `Applies`, it holds the node id and the
-    /// incarnation that it is meant for.
+    /// A machine's oldest write becomes durable. This variant and `Apply` hold the node ID and the
+    /// incarnation that the event is meant for.
     Synced(u64, u64),
     Applies(u64, u64),
-    /// Tells a node that a message to a peer was not delivered. `SnapshotSent` reports the status
-    /// of a snapshot.
+    /// Tells a node that a message to a peer was not delivered, as (node, peer). `SnapshotSent`
+    /// below also holds whether the snapshot arrived.
     Unreachable(u64, u64),
     SnapshotSent(u64, u64, bool),
     Starts(u64),
@@ -75,7 +75,7 @@ pub(crate) struct World {
     pub(crate) blocked_links: BTreeSet<(u64, u64)>,
     /// Whether fault injection has ended.
     pub(crate) faults_ended: bool,
-    /// Pending reads by context, each with its node and its minimum valid read index.
+    /// Pending reads by context, each with the requesting node and the minimum valid read index.
     pub(crate) reads: BTreeMap<u64, (u64, u64)>,
     /// The last number that was used as a proposal or a read context.
     pub(crate) numbers: u64,

@@ -55,8 +55,8 @@ async fn change_some(
     };
     for (at, number) in lists.into_iter().enumerate() {
         let key = &keys.lists[number];
-        // Locking reads see a newer snapshot than plain reads, so a transaction must not mix the
-        // two.
+        // Locking reads see a newer snapshot than non-locking reads, so a transaction must use only
+        // one kind of read.
         let value = match txn.locking() {
             Locking::Optimistic => txn.get(key).await?.unwrap_or_default(),
             Locking::Pessimistic => txn.get_for_update(key).await?.unwrap_or_default(),

@@ -45,7 +45,7 @@ pub(super) struct Keys {
 
 impl Keys {
     /// Picks keys that are interleaved with the non-transactional keys, so that region splits
-    /// affect both.
+    /// affect both kinds of keys.
     pub(super) fn sample(rng: &mut Rng, options: &Options) -> Keys {
         let mut draw = |count: usize, kind: char| -> Vec<Bytes> {
             let mut names: Vec<usize> = (0..options.keys).collect();
@@ -92,8 +92,8 @@ pub(super) async fn run(client: Rc<Client>, keys: Rc<Keys>, recorder: Rc<RefCell
     }
 }
 
-/// Locks, reads and releases `key`, retrying until it succeeds. This checks that no lock blocks the
-/// key forever.
+/// Locks, reads and releases `key`, retrying until the transaction succeeds. This checks that no
+/// abandoned lock blocks the key forever.
 pub(super) async fn lock_until_success(
     client: &Rc<Client>,
     key: &Bytes,
@@ -131,7 +131,7 @@ async fn begin_with(
     Session::begin(client, recorder, locking, mode).await
 }
 
-/// Commits the transaction if `done` is `Ok`, and rolls it back otherwise.
+/// Commits the transaction if `result` is `Ok`, and rolls it back on an error.
 async fn end(txn: Session, done: Result<()>) -> Result<()> {
     match done {
         Ok(()) => txn.commit().await.map(|_| ()),

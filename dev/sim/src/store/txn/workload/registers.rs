@@ -33,7 +33,7 @@ pub(super) async fn random_op(
             return Err(error);
         }
     };
-    // Record the operation before committing, because it may take effect even if the client
+    // Record the operation before committing, because the commit may take effect even if the client
     // crashes.
     let operation = recorder.borrow_mut().registers[register].begin(action, begun);
     let result = end(txn, Ok(())).await;

@@ -1,5 +1,6 @@
-//! A read-only workload over the bank accounts. It uses either stale reads, which any sufficiently
-//! caught-up replica serves, or follower reads, which first get a read index from the leader.
+//! A read-only workload over the bank accounts. It uses either stale reads or follower reads. Any
+//! replica that has caught up far enough can serve a stale read. For a follower read, the replica
+//! first gets a read index from the leader.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -16,11 +17,11 @@ use crate::{
     world::network::exponential,
 };
 
-/// After this many failed reads, the client stops and records the reads that it has.
+/// After this many failed reads, the client stops and records the reads that succeeded.
 const FAILURES_MAX: u32 = 20;
 
-/// The mean staleness of a stale read, in milliseconds. It is small, because bugs show up close to
-/// the current time.
+/// The mean staleness of a stale read, in milliseconds. The value is small, because bugs are most
+/// likely at timestamps close to the current time.
 const STALENESS_MEAN_MS: u64 = 800;
 
 /// Reads the accounts one at a time at a single timestamp.
@@ -49,7 +50,7 @@ pub(super) async fn read_accounts(
                 count(if is_stale { "txn_looks_back" } else { "txn_looks_at_followers" });
                 record.reads.extend(remaining.pop().map(|key: Bytes| (key, value)));
             }
-            // Retry exactly at the replica's safe timestamp, which tests the boundary.
+            // Retry exactly at the replica's safe timestamp, to test that boundary case.
             ReplicaRead::NotReady(safe_ts) if record.reads.is_empty() => {
                 record.start_ts = safe_ts;
                 failures += 1;

@@ -1,9 +1,9 @@
-//! The write skew workload. At least one of two people must stay on duty, so each checks the
-//! other's status before leaving.
+//! The write skew workload. At least one of two people must stay on duty, so each person checks the
+//! other's status before going off duty.
 //!
-//! If both check concurrently, each sees the other on duty and both leave. Snapshot isolation
-//! permits this anomaly, known as *write skew*. Locking the keys that were read prevents it,
-//! whether they are locked immediately or at commit time.
+//! If both people check concurrently, each sees the other on duty and both go off duty. Snapshot
+//! isolation permits this anomaly, known as *write skew*. Locking the keys that were read prevents
+//! the anomaly, whether the locks are taken at read time or at commit time.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -53,7 +53,8 @@ fn is_on(value: Option<&Bytes>) -> bool {
     value.is_none_or(|value| number(value) == ON)
 }
 
-/// Takes a random person off duty if the other is on duty, or puts them back on duty.
+/// Picks a random person. If that person is off duty, puts them back on duty. If both people in the
+/// pair are on duty, takes that person off duty.
 pub(super) async fn change(
     client: &Rc<Client>,
     keys: &Keys,
@@ -89,8 +90,8 @@ async fn leave_or_return(txn: &mut Session, pair: &Pair, me: usize) -> Result<()
     txn.put(&pair.people[me], value(now, txn.start_ts())).await
 }
 
-/// Checks that each pair with read locking always had at least one person on duty. For pairs
-/// without read locking, counts write skew instead.
+/// Checks that each pair with read locking always had at least one person on duty. For a pair
+/// without read locking, write skew is allowed and is only counted.
 pub(in crate::store::txn) fn check(history: &History, keys: &Keys) -> Verdict {
     for pair in &keys.pairs {
         let of = |person| history.versions.get(person).into_iter().flatten();
