@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-/// Scheduling configuration. Names and defaults follow PD where it has an equivalent.
+/// Scheduling configuration. Names and defaults follow PD's wherever PD has an equivalent setting.
 ///
-/// The caller supplies this at startup. Later changes are persisted as opaque strings in
-/// [`Scheduler::settings`](crate::Scheduler::settings). The replica count is persisted separately,
-/// in [`ClusterConfig::max_peer_count`](crate::ClusterConfig).
+/// The caller supplies the configuration at startup. Later changes are persisted as opaque strings
+/// in [`Scheduler::settings`](crate::Scheduler::settings). The replica count is persisted
+/// separately, in [`ClusterConfig::max_peer_count`](crate::ClusterConfig).
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScheduleConfig {
     /// A store with no heartbeat for this long is considered down, and its peers are replaced.
@@ -16,10 +16,11 @@ pub struct ScheduleConfig {
     /// or leaders, and its peers do not count towards a quorum. The default is two heartbeat
     /// intervals.
     pub store_disconnect_time: Duration,
-    /// A region with no heartbeat for this long is not scheduled, since it has no leader or its
-    /// leader is unreachable. The default is three heartbeat intervals.
+    /// A region with no heartbeat for this long is assumed to have no reachable leader, and is not
+    /// scheduled. The default is three heartbeat intervals.
     pub region_heartbeat_timeout: Duration,
-    /// How long to wait for region heartbeats after startup before scheduling starts without them.
+    /// How long to wait for region heartbeats after startup. Scheduling starts after this time even
+    /// if many regions have not sent a heartbeat.
     pub prepare_timeout: Duration,
     /// The maximum number of concurrent balance-leader operators.
     pub leader_schedule_limit: usize,
@@ -31,12 +32,14 @@ pub struct ScheduleConfig {
     pub store_add_limit: usize,
     /// The maximum number of peers being removed from one store at a time.
     pub store_remove_limit: usize,
-    /// A store that is sending this many snapshots, or receiving and applying this many, is
-    /// excluded from changes that need another snapshot.
+    /// The per-store limit on concurrent snapshots. It applies separately to outgoing snapshots and
+    /// to incoming ones (being received or applied). A store at the limit is excluded from changes
+    /// that need another snapshot.
     pub max_snapshot_count: u32,
     /// A store with this many pending (lagging) peers receives no new peers.
     pub max_pending_peer_count: u64,
-    /// The fraction of used disk space above which a store may be considered low on space and
+    /// The fraction of used disk space at which a store is considered low on space, unless it still
+    /// has [`LOW_SPACE_BYTES`](types::limits::LOW_SPACE_BYTES) free. A store that is low on space
     /// receives no new peers.
     pub low_space_ratio: f64,
     /// Leaders are moved only between stores whose leader counts differ by at least twice this
@@ -47,20 +50,21 @@ pub struct ScheduleConfig {
     /// The store label keys that define failure domains, from largest to smallest. If empty, the
     /// failure domain is derived from the store address.
     pub location_labels: Vec<String>,
-    /// One of `location_labels`. Two replicas of a region are never placed in the same failure
-    /// domain at this level, even if that leaves the region under-replicated.
+    /// The location label at which replicas must be isolated. It must be one of `location_labels`.
+    /// Two replicas of a region are never placed in the same failure domain at this level, even if
+    /// the region stays under-replicated as a result.
     pub isolation_level: Option<String>,
 }
 
 /// The conf change sequence used to replace one voter of a region with another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ChangeStyle {
-    /// Adds the new peer as a learner. Once it has caught up, swaps it with the old voter using
-    /// joint consensus, so the voter count always equals the configured replica count.
+    /// Adds the new peer as a learner. Once the learner has caught up, it is swapped with the old
+    /// voter using joint consensus, so the voter count always equals the configured replica count.
     #[default]
     Joint,
-    /// Adds the new peer as a learner. Once it has caught up, promotes it and then removes the old
-    /// voter, so the region briefly has one extra voter.
+    /// Adds the new peer as a learner. Once the learner has caught up, it is promoted and then the
+    /// old voter is removed, so the region briefly has one extra voter.
     OneByOne,
     /// Adds the new peer as a voter immediately, before it has any data. Intended for stores that
     /// do not support learners.

@@ -18,12 +18,12 @@ pub enum Error {
     /// Another store has already bootstrapped the cluster.
     #[error("cluster is already bootstrapped")]
     AlreadyBootstrapped,
-    /// The request carries the id of a different cluster.
+    /// The request carries the ID of a different cluster. The error text is copied from PD.
     #[error("mismatch cluster id, need {expected} but got {found}")]
     ClusterMismatch {
-        /// The id of this cluster.
+        /// The ID of this cluster.
         expected: ClusterId,
-        /// The cluster id in the request.
+        /// The cluster ID in the request.
         found: ClusterId,
     },
     /// The store's API mode differs from the cluster's, which is fixed when the cluster is created.
@@ -37,10 +37,10 @@ pub enum Error {
         /// The API mode of the requesting store.
         request: ApiMode,
     },
-    /// No store with this id is registered.
+    /// No store with this ID is registered. The error text is copied from PD.
     #[error("invalid store ID {id}, not found")]
     StoreNotFound {
-        /// The requested store id.
+        /// The requested store ID.
         id: StoreId,
     },
     /// The store is a tombstone, i.e. it has been permanently removed.
@@ -49,20 +49,19 @@ pub enum Error {
         /// The removed store.
         id: StoreId,
     },
-    /// A store was declared lost, but it may still be running.
+    /// A request tried to declare a store lost, but the store may still be running.
     #[error(
         "cannot declare store {id} lost: it sent a heartbeat recently, or the scheduler has only \
          just started"
     )]
     StoreAlive {
-        /// The store that was declared lost.
+        /// The store that may still be running.
         id: StoreId,
     },
-    /// There are too few other stores to take over the store's replicas, so decommissioning it
-    /// would never finish.
+    /// Decommissioning a store would never finish, because too few other stores can take over its
+    /// replicas.
     #[error(
-        "cannot decommission store {id}: its regions ({regions}) need {replicas} replicas each, \
-         but the remaining stores can hold only {others}"
+        "cannot decommission store {id}: it holds {regions} region(s) and max-replicas is {replicas}, but the remaining stores can hold only {replica_capacity} replica(s) per region"
     )]
     NotEnoughStores {
         /// The store to decommission.
@@ -71,8 +70,8 @@ pub enum Error {
         regions: u64,
         /// The configured number of replicas per region.
         replicas: u32,
-        /// The number of other stores that could hold a replica.
-        others: usize,
+        /// The number of replicas of one region that the remaining stores can hold.
+        replica_capacity: usize,
     },
     /// Another store is registered with this address.
     #[error("address {address} is already used by store {owner}")]
@@ -110,24 +109,23 @@ pub enum Error {
     LevelNotSupported {
         /// The requested feature level.
         level: FeatureLevel,
-        /// The ids and addresses of the stores that do not support the level, or have not reported
-        /// their supported level since the scheduler started.
+        /// The IDs and addresses of the stores that do not support the level. This includes stores
+        /// that have not reported their supported level since the scheduler started.
         stores: Vec<(StoreId, String)>,
     },
-    /// A second process tried to register with the id of a running store.
+    /// A second process tried to register with the ID of a running store.
     #[error(
         "store {id} is already running at {address}: this process was started on a copy of its data"
     )]
     DuplicateStore {
-        /// The store id that both processes claim.
+        /// The store ID that both processes claim.
         id: StoreId,
         /// The address of the running store.
         address: String,
     },
-    /// The store's data directory is older than the store's last known incarnation.
+    /// The store's data directory is a stale copy: it predates the store's latest incarnation.
     #[error(
-        "data directory of store {id} is stale: the store has run since it was copied or rolled \
-         back"
+        "data directory of store {id} is stale: it is a copy or rollback from before the store's last run"
     )]
     OutdatedData {
         /// The store with the stale data directory.
@@ -143,21 +141,21 @@ pub enum Error {
         /// Why the connection attempt failed.
         reason: String,
     },
-    /// The reported region is older than the cached region with the same id or an overlapping key
-    /// range.
+    /// A reported region is stale. The scheduler has cached a newer version of that region, or a
+    /// newer region that overlaps it.
     #[error(
         "region {region} is stale: it has epoch {epoch}, but the scheduler has region \
-         {known_region} at epoch {known}"
+         {known_region} at epoch {known_epoch}"
     )]
     StaleRegion {
         /// The reported region.
         region: RegionId,
         /// The reported epoch.
         epoch: RegionEpoch,
-        /// The cached region, which has the same id or overlaps the reported region.
+        /// The cached region, which has the same ID or overlaps the reported region.
         known_region: RegionId,
         /// The epoch of the cached region.
-        known: RegionEpoch,
+        known_epoch: RegionEpoch,
     },
     /// The region has no running or recently finished operator.
     #[error("region {region} has no operator")]
@@ -165,14 +163,14 @@ pub enum Error {
         /// The requested region.
         region: RegionId,
     },
-    /// A keyspace with this name or id already exists. Clients match on the error text.
+    /// A keyspace with this name or ID already exists. Clients match on the error text.
     #[error("keyspace already exists")]
     KeyspaceExists,
-    /// No keyspace has this name or id. Clients match on the error text.
+    /// No keyspace has this name or ID. Clients match on the error text.
     #[error("keyspace does not exist")]
     KeyspaceNotFound,
-    /// A split key exceeds the key size limit, so no request could refer to the new region's start
-    /// key.
+    /// A split key exceeds the key size limit. The key would become the start key of a new region,
+    /// and no request could refer to it.
     #[error("split key is too large: {size} bytes, the limit is {max}")]
     KeyTooLarge {
         /// The size of the key in bytes.
@@ -192,7 +190,7 @@ pub enum Error {
         /// The limit that was reached.
         reason: &'static str,
     },
-    /// The scheduler has just started and is recovering the id and timestamp high-water marks from
+    /// The scheduler has just started and is recovering the ID and timestamp high-water marks from
     /// the stores. This error is transient.
     #[error("the scheduler has just started and is recovering id and TSO state from the stores")]
     Recovering {
@@ -203,7 +201,7 @@ pub enum Error {
     /// response, it may or may not have been applied. Clients match on the error text.
     #[error("not leader")]
     NotLeader {
-        /// The id of the current leader, if known.
+        /// The ID of the current leader, if known.
         leader: Option<u64>,
     },
     /// A scheduler member with this name or address already exists.
@@ -219,7 +217,7 @@ pub enum Error {
     /// This member has been removed from the scheduler group.
     #[error("scheduler member {id} has been removed: delete its data directory and join again")]
     MemberRemoved {
-        /// The id of the removed member.
+        /// The ID of the removed member.
         id: u64,
     },
     /// Scheduler members disagree about state that both have persisted.
@@ -228,7 +226,8 @@ pub enum Error {
         /// A description of the inconsistency.
         detail: String,
     },
-    /// A sequence is exhausted, for example after 2^64 ids or with a clock in the year 4199.
+    /// No more values can be allocated, for example after 2^64 IDs or with a clock in the
+    /// year 4199.
     #[error("cannot allocate any more {what}")]
     Exhausted {
         /// The name of the exhausted resource.
@@ -253,7 +252,7 @@ pub enum Error {
     Storage(#[from] engine::Error),
 }
 
-/// Formats store ids and addresses as a comma-separated list for an error message.
+/// Formats store IDs and addresses as a comma-separated list for an error message.
 fn format_stores(stores: &[(StoreId, String)]) -> String {
     let named: Vec<String> =
         stores.iter().map(|(id, address)| format!("store {id} ({address})")).collect();

@@ -1,5 +1,5 @@
-//! Store filters, which decide whether a store may gain or lose a peer or leader, and target store
-//! selection.
+//! Store filters and target store selection. A filter decides whether a store may gain or lose a
+//! peer or leader.
 
 use std::cmp::Reverse;
 
@@ -78,8 +78,8 @@ impl ClusterView<'_> {
         }
     }
 
-    /// Returns the reason why a peer cannot be moved off `store`, if any. Not used when repairing
-    /// peers on down or offline stores.
+    /// Returns the reason why a peer cannot be moved off `store`, if any. Repairs of peers on down
+    /// or offline stores bypass this filter.
     pub(crate) fn filter_peer_source(&self, store: StoreId) -> Option<FilterReason> {
         let Some(known) = self.health.store(store) else { return Some(FilterReason::NotUp) };
         match self.health.liveness(store) {
@@ -110,8 +110,9 @@ impl ClusterView<'_> {
         }
     }
 
-    /// Returns the best store for a new peer of the region, ignoring the peer on `replaces` if
-    /// given. Picks the least loaded store among those best isolated from the other peers.
+    /// Returns the best store for a new peer of the region: the least loaded of the stores that are
+    /// best isolated from the other peers. If the new peer will replace the peer on store
+    /// `replaces`, the replaced peer does not count for isolation.
     pub(crate) fn best_target(
         &self,
         region: &RegionInfo,
@@ -122,15 +123,16 @@ impl ClusterView<'_> {
         targets.min_by_key(|&store| Reverse(self.isolation(region, store, except)))
     }
 
-    /// Returns the least loaded store that the peer on `leaving` can move to without reducing the
-    /// region's isolation.
+    /// Returns the least loaded store that can take over the region's peer from store `source`
+    /// without reducing the region's isolation.
     pub(crate) fn lightest_target(&self, region: &RegionInfo, leaving: StoreId) -> Option<StoreId> {
         let before = self.isolation(region, leaving, leaving);
         let is_as_good = |store: &StoreId| before <= self.isolation(region, *store, leaving);
         self.targets_for(region, leaving).find(is_as_good)
     }
 
-    /// Returns the stores that can receive a new peer of the region, least loaded first.
+    /// Returns the stores that can receive a new peer of the region, least loaded first. The peer
+    /// on store `except` does not count for isolation.
     fn targets_for(&self, region: &RegionInfo, except: StoreId) -> impl Iterator<Item = StoreId> {
         let targets = self.targets().iter().copied();
         targets.filter(move |&store| {

@@ -3,9 +3,10 @@
 //! The GC worker first advances the *txn safe point* as far as the barriers allow. It then resolves
 //! the locks left below that point, and finally advances the *GC safe point* to match.
 //!
-//! *Barriers* are stored as service safe points (see `safe_point.rs`). The txn safe point is the
-//! service safe point of `gc_worker`, which is the name older clients use to advance it. Service
-//! safe points below it are ignored, so it is always the minimum.
+//! *Barriers* are stored as service safe points (see `safe_point.rs`). The txn safe point is stored
+//! as the service safe point named `gc_worker`, and older clients advance it under that name. A
+//! request to set a service safe point below the txn safe point is ignored, so the txn safe point
+//! is always the lowest one.
 
 use types::{Bytes, TimeStamp};
 
@@ -22,7 +23,7 @@ pub struct GcState {
     pub txn_safe_point: TimeStamp,
     /// MVCC versions that are not visible at or after this timestamp may be deleted.
     pub gc_safe_point: TimeStamp,
-    /// The barriers that keep both safe points from advancing.
+    /// The GC barriers. Neither safe point can advance past a barrier.
     pub barriers: Vec<ServiceSafePoint>,
 }
 
@@ -103,8 +104,8 @@ impl Scheduler {
     }
 
     /// Advances the GC safe point to `target`, or to the lowest barrier if that is lower, and
-    /// returns the resulting GC safe point. A target below the current value is ignored. Used by
-    /// older clients that do not support the txn safe point.
+    /// returns the resulting GC safe point. A target below the current value is ignored. This API
+    /// serves older clients that do not support the txn safe point.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
@@ -123,11 +124,12 @@ impl Scheduler {
         self.gc_safe_point()
     }
 
-    /// Creates or updates a barrier at `at` that expires after `ttl_seconds`, and returns it.
+    /// Creates or updates a barrier at `barrier_ts` that expires after `ttl_seconds`, and returns
+    /// the barrier.
     ///
     /// # Errors
     /// Returns the same errors as `update_service_safe_point`. Also returns `Invalid` if `id` is
-    /// reserved, the TTL is not positive, or the txn safe point is already past `at`.
+    /// reserved, the TTL is not positive, or the txn safe point is already past `barrier_ts`.
     pub fn put_gc_barrier(
         &mut self,
         now: Now,
@@ -137,9 +139,9 @@ impl Scheduler {
     ) -> Result<Response<ServiceSafePoint>> {
         check_barrier_id(id)?;
         if ttl_seconds <= 0 {
-            return Err(Error::invalid(
-                "invalid GC barrier TTL {ttl_seconds}: must be at least 1 second",
-            ));
+            return Err(Error::invalid(format!(
+                "invalid GC barrier TTL {ttl_seconds}: must be at least 1 second"
+            )));
         }
         let smallest = self.update_service_safe_point(now, id, ttl_seconds, at)?;
         let txn = smallest.value.safe_point;
@@ -152,7 +154,7 @@ impl Scheduler {
         Ok(Response { value, after: smallest.after })
     }
 
-    /// Removes a barrier and returns it, or returns `None` if no barrier has this id.
+    /// Removes a barrier and returns it, or returns `None` if no barrier has this ID.
     ///
     /// # Errors
     /// Returns the same errors as `update_service_safe_point`, and `Invalid` if `id` is reserved.
@@ -168,8 +170,8 @@ impl Scheduler {
         Ok(Response { value: removed, after })
     }
 
-    /// Advances the txn safe point towards `target`, never moving it backwards. Returns the barrier
-    /// that stopped it short of `target`, if any.
+    /// Advances the txn safe point towards `target`, never moving it backwards. If a barrier keeps
+    /// the safe point from reaching `target`, returns that barrier.
     pub(crate) fn raise_txn_safe_point(
         &mut self,
         seconds: u64,
@@ -198,8 +200,8 @@ impl Scheduler {
     }
 }
 
-/// Rejects reserved barrier ids: `gc_worker`, which holds the txn safe point, and the id that
-/// stores the last backup time.
+/// Rejects the two reserved barrier IDs. `gc_worker` holds the txn safe point, and
+/// `tinykv-last-backup` holds the time of the last backup.
 fn check_barrier_id(id: &[u8]) -> Result<()> {
     if id == LAST_BACKUP {
         return Err(Error::invalid("GC barrier id tinykv-last-backup is reserved"));

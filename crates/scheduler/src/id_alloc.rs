@@ -1,33 +1,36 @@
-//! The id allocator. Stores, regions and peers share a single id sequence.
+//! The ID allocator. Stores, regions and peers share a single ID sequence.
 //!
-//! Invariant: an id is returned to a client only after a window that covers it is durable, so no id
-//! is allocated twice, even across crashes. A restart skips the unused remainder of the window.
+//! IDs are allocated from a *window*, a range that is reserved in the log in advance. A restart
+//! skips the unused remainder of the window.
+//!
+//! Invariant: an ID is returned to a client only after its window is durable, so no ID is allocated
+//! twice, even across crashes.
 
 use types::limits::ID_WINDOW;
 
-/// The highest id accepted from a store during id recovery. A higher one would leave too few ids to
-/// allocate.
+/// The highest ID that a store may report during ID recovery. Resuming above a higher ID would
+/// leave too few IDs to allocate.
 pub(crate) const RECOVERED_ID_MAX: u64 = 1 << 62;
 
-/// A range of consecutive ids.
+/// A range of consecutive IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdBatch {
-    /// The first id in the batch.
+    /// The first ID in the batch.
     pub first: u64,
-    /// The last id in the batch (inclusive).
+    /// The last ID in the batch (inclusive).
     pub last: u64,
 }
 
-/// Allocates ids from a persisted window.
+/// Allocates IDs from a persisted window.
 #[derive(Clone, Debug)]
 pub(crate) struct IdAllocator {
-    /// The next id to allocate. Id 0 is invalid and never allocated.
+    /// The next ID to allocate. ID 0 is invalid and never allocated.
     next: u64,
     /// The exclusive end of the current window.
     window_end: u64,
 }
 
-/// The reason why an id allocation failed.
+/// The reason why an ID allocation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AllocError {
     /// The window must first be extended to `end`. The allocator is unchanged.
@@ -35,7 +38,7 @@ pub(crate) enum AllocError {
         /// The required end of the window.
         end: u64,
     },
-    /// The id space is exhausted.
+    /// The ID space is exhausted.
     Exhausted,
 }
 
@@ -46,7 +49,7 @@ impl Default for IdAllocator {
 }
 
 impl IdAllocator {
-    /// Allocates `count` consecutive ids. A count of 0 is treated as 1.
+    /// Allocates `count` consecutive IDs. A count of 0 is treated as 1.
     pub(crate) fn allocate(&mut self, count: u32) -> Result<IdBatch, AllocError> {
         let count = u64::from(count.max(1));
         let end = self.next.checked_add(count).ok_or(AllocError::Exhausted)?;
@@ -60,24 +63,24 @@ impl IdAllocator {
         Ok(batch)
     }
 
-    /// Extends the window. The caller must not release ids beyond the previous end until the new
-    /// window is durable.
+    /// Extends the window. The caller must not return IDs beyond the previous end to clients until
+    /// the new window is durable.
     pub(crate) fn extend(&mut self, window_end: u64) {
         assert!(self.window_end < window_end, "id window must not shrink");
         self.window_end = window_end;
     }
 
-    /// Skips the rest of the window, since those ids may have been allocated before the restart.
+    /// Skips the rest of the window, since those IDs may have been allocated before the restart.
     pub(crate) fn restart(&mut self) {
         self.next = self.window_end;
     }
 
-    /// Skips all ids below `first`, even if that moves past the end of the window.
+    /// Skips all IDs below `first`, even if `first` is beyond the end of the window.
     pub(crate) fn skip_to(&mut self, first: u64) {
         self.next = self.next.max(first);
     }
 
-    /// Returns the next id to be allocated.
+    /// Returns the next ID to be allocated.
     pub(crate) fn next(&self) -> u64 {
         self.next
     }

@@ -1,33 +1,36 @@
-//! Id and TSO recovery: after a restart, the scheduler checks its log against the stores before it
-//! allocates ids or timestamps.
+//! ID and TSO recovery: after a restart, the scheduler checks its log against the stores before it
+//! allocates IDs or timestamps.
 //!
-//! The log bounds the ids and timestamps that may have been allocated, unless it was restored from
-//! an old backup. In that case the stores have seen higher values. After a start from disk,
-//! allocation therefore waits until every store has reported its high-water marks ([`Seen`]), or
-//! until [`ID_RECOVERY_TIMEOUT`] has elapsed. All other requests are served immediately.
+//! The log normally gives an upper bound on all allocated IDs and timestamps. If the log was
+//! restored from an old backup, however, the stores have seen higher values. After a start from
+//! disk, allocation therefore waits until every store has reported its high-water marks ([`Seen`]),
+//! or until [`ID_RECOVERY_TIMEOUT`] has elapsed. All other requests are served immediately.
 //!
 //! There are three outcomes:
 //!
 //! - The log covers everything the stores have seen. The log is current, and allocation resumes
-//!   after its windows.
-//! - A store has seen a value that the log does not cover, so the log is stale. Ids resume
-//!   [`IDS_SKIPPED`] above the highest reported id, and timestamps [`TS_AHEAD_MAX`] above the
-//!   highest reported timestamp. The margins cover values that are in flight or known only to
-//!   clients.
-//! - Some stores did not report in time. Ids resume [`IDS_SKIPPED`] above the highest id known from
+//!   after the ID and TSO windows in the log.
+//! - A store has seen a value that the log does not cover, so the log is stale. IDs resume
+//!   [`IDS_SKIPPED`] above the highest reported ID, and timestamps resume [`TS_AHEAD_MAX`] above
+//!   the highest reported timestamp. These margins allow for values that are in flight or known
+//!   only to clients.
+//! - Some stores did not report in time. IDs resume [`IDS_SKIPPED`] above the highest ID known from
 //!   the log or any store.
 //!
 //! Timestamps follow the wall clock, so they are usually safe even without recovery. They can
-//! repeat only when the TSO is ahead of the clock, either because the backup is so recent that its
-//! window has not passed yet, or because the clock was set back. A power failure can also make
-//! stores forget their latest timestamps, up to [`Seen::timestamp_bound`]. If the clock is behind
-//! the TSO, timestamps therefore resume above that bound. A backup from before the clock was set
-//! back is detected by the timestamps that stores have persisted since. If the backup is newer than
-//! those timestamps, it cannot be told apart from a current log.
+//! repeat only when the TSO is ahead of the clock. That happens if the clock was set back, or if
+//! the backup is so recent that the clock has not yet passed the backup's TSO window. In addition,
+//! a store can lose track of its latest timestamps in a power failure, and then knows only an upper
+//! bound ([`Seen::timestamp_bound`]). If the TSO is ahead of the clock, timestamps therefore resume
+//! above that bound.
 //!
-//! Stores running the first release cannot report high-water marks. The ids in their region
-//! heartbeats are used instead, even after recovery has finished. Late reports from stores that
-//! were unreachable are applied in the same way.
+//! Suppose that a backup was taken before the clock was set back. Recovery detects the stale log if
+//! a store has persisted a higher timestamp since the backup was taken. If no store has done so,
+//! the backup cannot be distinguished from a current log.
+//!
+//! Stores that run the first release of tinykv cannot report high-water marks. The IDs in their
+//! region heartbeats are used instead, even after recovery has finished. A late report from a store
+//! that was unreachable is also applied after recovery has finished.
 //!
 //! The GC safe point and the key mode are also recovered from the stores, because neither garbage
 //! collection nor the choice of key mode can be undone.
@@ -46,7 +49,7 @@ use crate::{
     safe_point::{GC_WORKER, NEVER},
 };
 
-/// The state of id and TSO recovery.
+/// The state of ID and TSO recovery.
 #[derive(Debug, Default)]
 pub(crate) struct IdTsoRecovery {
     phase: Phase,
@@ -59,8 +62,8 @@ pub(crate) struct IdTsoRecovery {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
-    /// No recovery is needed, because the stores cannot have seen anything that this scheduler has
-    /// not.
+    /// No recovery is needed, because the stores cannot have seen any ID or timestamp that is
+    /// unknown to this scheduler.
     #[default]
     NotNeeded,
     /// Allocation is blocked until all stores have reported or this deadline passes.
@@ -69,22 +72,21 @@ enum Phase {
     Finished,
 }
 
-/// The outcome of id and TSO recovery, for logging.
+/// The outcome of ID and TSO recovery, for logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveryOutcome {
-    /// Whether the stores have seen values that the log does not cover, which means the log is
-    /// stale.
+    /// Whether the log was stale, i.e. the stores had seen values that the log does not cover.
     pub was_behind: bool,
     /// The stores that did not report before the deadline.
     pub unreported: Vec<StoreId>,
-    /// The id at which allocation resumes.
+    /// The ID at which allocation resumes.
     pub next_id: u64,
     /// Timestamp allocation resumes after this timestamp.
     pub last_timestamp: TimeStamp,
 }
 
 impl Scheduler {
-    /// Starts recovery, blocking id and timestamp allocation until the stores have reported. Must
+    /// Starts recovery, blocking ID and timestamp allocation until the stores have reported. Must
     /// be called after loading a scheduler from disk and before serving requests. Does not block if
     /// no stores are registered.
     pub fn start_id_tso_recovery(&mut self, now: Now) {
@@ -97,16 +99,17 @@ impl Scheduler {
         self.maybe_finish_recovery(now);
     }
 
-    /// Takes the latest recovery outcome, if there is a new one since the last call.
+    /// Takes the recovery outcome. Returns `None` if there has been no new outcome since the last
+    /// call.
     pub fn take_recovery_outcome(&mut self) -> Option<RecoveryOutcome> {
         self.id_tso_recovery.outcome.take()
     }
 
-    /// Handles a store's high-water marks, which it reports whenever it reconnects to the
-    /// scheduler. The store need not be registered.
+    /// Handles a store's high-water marks. A store reports them whenever it reconnects to the
+    /// scheduler, and need not be registered to do so.
     ///
     /// # Errors
-    /// Returns `Invalid` if the reported id or timestamp is implausibly high.
+    /// Returns `Invalid` if the reported ID or timestamp is implausibly high.
     pub fn report_seen(&mut self, now: Now, store: StoreId, seen: Seen) -> Result<Response<()>> {
         // The safe point is itself an allocated timestamp.
         let timestamp = seen.timestamp.max(seen.safe_point);
@@ -138,7 +141,7 @@ impl Scheduler {
         Ok(Response { value: (), after: LogPosition::default() })
     }
 
-    /// Treats the region, peer and store ids in a region heartbeat as allocated.
+    /// Treats the region, peer and store IDs in a region heartbeat as allocated.
     pub(crate) fn observe_region_ids(&mut self, region: &Region) {
         if self.id_tso_recovery.phase == Phase::NotNeeded {
             return;
@@ -154,7 +157,7 @@ impl Scheduler {
         }
     }
 
-    /// Returns `Recovering` while the stores may still report ids or timestamps that the log does
+    /// Returns `Recovering` while the stores may still report IDs or timestamps that the log does
     /// not cover.
     pub(crate) fn check_recovered(&self) -> Result<()> {
         match self.id_tso_recovery.phase {
@@ -181,13 +184,14 @@ impl Scheduler {
                 // Clients may hold timestamps up to one window beyond what any store has seen.
                 self.resume_timestamps_after(later(bound, TSO_WINDOW));
             }
-            // Blocked requests retry once this record is durable.
+            // Requests that were blocked by recovery wait for the next log record. Write one so
+            // that they retry.
             let end = self.ids.next().saturating_add(types::limits::ID_WINDOW);
             self.commit(Record::IdWindow { end });
         }
     }
 
-    /// Advances the id allocator and the TSO past the reported values, if necessary.
+    /// Advances the ID allocator and the TSO past the reported values, if necessary.
     fn catch_up(&mut self, unreported: Vec<StoreId>) {
         let seen = self.id_tso_recovery.seen;
         let was_behind =
@@ -220,8 +224,8 @@ impl Scheduler {
             Some(RecoveryOutcome { was_behind, unreported, next_id, last_timestamp });
     }
 
-    /// Raises the GC safe point to one reported by a store. That store may already have deleted
-    /// versions below it, so clients must not read there.
+    /// Raises the GC safe point to the value that a store reported. That store may already have
+    /// deleted older versions, so clients must not read below this safe point.
     fn recover_safe_point(&mut self, safe_point: TimeStamp) {
         if safe_point <= self.safe_points.gc || !self.cluster.bootstrapped {
             return;

@@ -3,15 +3,16 @@
 //!
 //! PD's calls ([`Scheduler::bootstrap`], [`Scheduler::put_store`]) carry only the store's metadata.
 //! tinykv stores also report their supported feature level and the incarnation of their data
-//! directory ([`types::standing`]). Before registering a store, the caller probes its address and
-//! passes in the [`ProbeResult`]. This lets the scheduler verify that:
+//! directory ([`types::standing`]). Before registering a store, the caller probes the store's
+//! address and passes in the [`ProbeResult`]. With this information, the scheduler verifies that:
 //!
 //! - The store is reachable at its advertised address.
 //! - Any other store registered at that address no longer runs there. If the joining store has a
-//!   new id, the machine's disk was replaced. The old store is then decommissioned and its replicas
+//!   new ID, the machine's disk was replaced. The old store is then decommissioned and its replicas
 //!   are moved immediately.
-//! - The store is not running twice, and its data directory is not a stale copy that lacks votes or
-//!   writes it has acknowledged.
+//! - The store is not running twice.
+//! - The store's data directory is not a stale copy. A stale copy may lack votes or writes that the
+//!   store has acknowledged.
 
 use types::{
     ApiMode, FeatureLevel, Incarnation, Region, RegistrationState, StoreId, marks::mutant,
@@ -32,8 +33,8 @@ pub struct JoinRequest {
     pub first_regions: Vec<Region>,
     /// The highest feature level that the store supports.
     pub supported_level: FeatureLevel,
-    /// The registration state persisted in the store's data directory. `None` if it has none yet,
-    /// or the cluster's feature level does not support it.
+    /// The registration state persisted in the store's data directory. `None` if the directory has
+    /// no such state yet, or if the cluster's feature level is too low to persist it.
     pub registration: Option<RegistrationState>,
     /// The result of probing the store's address.
     pub probe: ProbeResult,
@@ -44,7 +45,7 @@ pub struct JoinRequest {
 pub struct ProbeResult {
     /// The process that responded at the advertised address.
     pub responder: Responder,
-    /// Whether another process with the same store id responded at the previously registered
+    /// Whether another process with the same store ID responded at the previously registered
     /// address.
     pub is_duplicate: bool,
 }
@@ -52,8 +53,8 @@ pub struct ProbeResult {
 /// The process that responded to a probe of a store's advertised address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Responder {
-    /// The registering process itself responded. Also used for stores without a listener, which are
-    /// never dialled.
+    /// The registering process itself responded. This variant also applies to stores without a
+    /// listener, because they are never dialled.
     SameProcess,
     /// A different store responded.
     Other(StoreId),
@@ -66,8 +67,8 @@ pub enum Responder {
 pub enum JoinOutcome {
     /// The store is registered.
     Registered,
-    /// Another store bootstrapped the cluster first. This store must durably delete the initial
-    /// regions it prepared, then retry.
+    /// Another store bootstrapped the cluster first. The joining store must durably delete the
+    /// initial regions that it prepared, then retry.
     MustDiscardRegions,
 }
 
@@ -78,13 +79,13 @@ impl Scheduler {
         !self.cluster.bootstrapped && self.api_mode() == ApiMode::V1
     }
 
-    /// Returns the API mode as a response that is held until the mode is committed.
+    /// Returns the API mode in a response that must not be sent until the mode is durable.
     pub fn api_mode_response(&self) -> Response<ApiMode> {
         self.cluster_response(self.api_mode())
     }
 
-    /// Sets the API mode to `requested` if it can still be chosen and no other store has chosen
-    /// first. Returns the cluster's API mode.
+    /// Sets the API mode to `requested`, unless the mode is already fixed or another store has
+    /// chosen it first. Returns the cluster's API mode.
     pub fn choose_api_mode(&mut self, requested: ApiMode) -> Response<ApiMode> {
         if self.is_api_mode_open() && !self.cluster.is_v1_reserved {
             match requested {
@@ -130,8 +131,8 @@ impl Scheduler {
         self.check_registration(id, registration.as_ref())?;
         let claim = match probe.responder {
             Responder::SameProcess => AddressClaim::Verified,
-            // The store was already registered at this address and no other store responded there.
-            // A failed probe must not prevent it from restarting.
+            // The probe failed, but the store is already registered at this address and no other
+            // store responded there. Allow the store to restart.
             Responder::Unreachable(_) if registered_address.as_ref() == Some(&store.address) => {
                 AddressClaim::Unverified
             }
@@ -147,7 +148,8 @@ impl Scheduler {
             for changed in self.cluster.check_put_store(store, &self.health(), claim)? {
                 self.commit(Record::StorePut(changed));
             }
-            // This may have taken an empty store offline, which can become a tombstone right away.
+            // The joining store may have displaced an empty store from its address. Check right
+            // away whether the displaced store can become a tombstone.
             self.placement.request_bury_check();
         } else {
             let _ = self.bootstrap(store, first_regions, self.api_mode())?;
@@ -175,8 +177,8 @@ impl Scheduler {
         Ok(self.cluster_response(()))
     }
 
-    /// Rejects a data directory that predates the store's latest incarnation, or whose feature
-    /// level this scheduler does not support.
+    /// Rejects a data directory that predates the store's latest incarnation. Also rejects a
+    /// directory that has recorded a feature level that this scheduler does not support.
     fn check_registration(
         &self,
         id: StoreId,
@@ -211,8 +213,8 @@ impl Scheduler {
         let Some(registration) = registration else { return };
         let newest = registration.newest();
         let has_changed = known.incarnation != newest;
-        // The scheduler may have been restored from a backup taken before the feature level was
-        // raised.
+        // Adopt the store's feature level if it is higher. The scheduler may have been restored
+        // from a backup taken before the level was raised.
         self.advance_level(registration.level);
         if let Some(Incarnation { counter, number }) = newest.filter(|_| has_changed) {
             self.commit(Record::StoreIncarnation { store: id, counter, number });

@@ -1,8 +1,8 @@
 //! Keyspaces: named partitions of the key range in API mode v2.
 //!
-//! A client looks up a keyspace by name and prefixes all its keys with the keyspace id. Keyspace 0,
-//! DEFAULT, always exists and is not persisted. Other keyspaces are never deleted, because their
-//! keys may still exist and would show up in a new keyspace that reused the id.
+//! A client looks up a keyspace by name and prefixes all its keys with the keyspace ID. Keyspace 0,
+//! DEFAULT, always exists and is not persisted. Other keyspaces are never deleted. The keys of a
+//! deleted keyspace could still exist, and would show up in any new keyspace that reused the ID.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -19,7 +19,7 @@ use crate::{Error, Now, Record, Response, Result, Scheduler};
 /// The name of keyspace 0.
 const DEFAULT: &str = "DEFAULT";
 
-/// The highest keyspace id. The id takes three bytes in a key.
+/// The highest keyspace ID. The ID takes three bytes in a key.
 const ID_MAX: u32 = (1 << 24) - 1;
 
 /// The maximum length of a keyspace name in bytes.
@@ -36,7 +36,7 @@ const KEYSPACE_LEVEL_GC: [(&str, &str); 2] =
 /// The metadata of a keyspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Keyspace {
-    /// The keyspace id, which follows the one-byte mode prefix in every key.
+    /// The keyspace ID, which follows the one-byte mode prefix in every key.
     pub id: u32,
     /// The unique name of the keyspace.
     pub name: String,
@@ -46,7 +46,7 @@ pub struct Keyspace {
     pub created_at: u64,
     /// The time of the last state change in Unix seconds.
     pub state_changed_at: u64,
-    /// Client-defined configuration, which the scheduler stores but does not interpret.
+    /// Client-defined configuration. The scheduler stores it but does not interpret it.
     pub config: BTreeMap<String, String>,
 }
 
@@ -55,7 +55,7 @@ impl Keyspace {
     pub const RECORDED_SINCE: FeatureLevel = FeatureLevel(3);
 }
 
-/// All keyspaces, indexed by id and by name.
+/// All keyspaces, indexed by ID and by name.
 #[derive(Debug)]
 pub(crate) struct Keyspaces {
     by_id: BTreeMap<u32, Arc<Keyspace>>,
@@ -93,8 +93,8 @@ impl Keyspaces {
         Ok(())
     }
 
-    /// Returns the id for a new keyspace: one above the highest id in use, or the lowest free id
-    /// once `ID_MAX` is taken.
+    /// Returns the ID for a new keyspace. This is the highest ID in use plus one. If `ID_MAX` is
+    /// already taken, it is the lowest free ID.
     fn next_id(&self) -> Option<u32> {
         let last = self.by_id.last_key_value().map_or(0, |(id, _)| *id);
         if last < ID_MAX {
@@ -105,11 +105,11 @@ impl Keyspaces {
 }
 
 impl Scheduler {
-    /// Creates a keyspace with the given id, or with the next available id.
+    /// Creates a keyspace with the given ID, or with the next available ID.
     ///
     /// # Errors
-    /// Returns `NotBootstrapped` before bootstrap, `KeyspaceExists` if the name or id is taken, and
-    /// `Exhausted` if the keyspace limit is reached. Returns `Invalid` if the name, id or config is
+    /// Returns `NotBootstrapped` before bootstrap, `KeyspaceExists` if the name or ID is taken, and
+    /// `Exhausted` if the keyspace limit is reached. Returns `Invalid` if the name, ID or config is
     /// invalid, or the cluster's feature level is too low.
     pub fn create_keyspace(
         &mut self,
@@ -121,6 +121,7 @@ impl Scheduler {
         self.cluster.check_bootstrapped()?;
         check_name(name)?;
         if let Some(id) = id.filter(|id| !(1..=ID_MAX).contains(id)) {
+            // The error starts with the same words as PD's.
             return Err(Error::invalid(format!(
                 "illegal keyspace id {id}, it should be from 1 to {ID_MAX}"
             )));
@@ -161,7 +162,7 @@ impl Scheduler {
         self.keyspace_by_id(*self.keyspaces.ids.get(name).ok_or(Error::KeyspaceNotFound)?)
     }
 
-    /// Returns the keyspace with the given id.
+    /// Returns the keyspace with the given ID.
     ///
     /// # Errors
     /// Returns `KeyspaceNotFound` if it does not exist.
@@ -170,7 +171,7 @@ impl Scheduler {
         Ok(self.cluster_response(Arc::clone(found)))
     }
 
-    /// Returns up to `limit` keyspaces in id order, starting at id `from`. A limit of 0 means no
+    /// Returns up to `limit` keyspaces in ID order, starting at ID `from`. A limit of 0 means no
     /// limit.
     pub fn all_keyspaces(&self, from: u32, limit: usize) -> Response<Vec<Arc<Keyspace>>> {
         let limit = if limit == 0 { usize::MAX } else { limit };
@@ -181,8 +182,8 @@ impl Scheduler {
     /// Changes the lifecycle state of a keyspace.
     ///
     /// # Errors
-    /// Returns `KeyspaceNotFound` if it does not exist, and `Invalid` if it is DEFAULT or the state
-    /// transition is not allowed.
+    /// Returns `KeyspaceNotFound` if the keyspace does not exist. Returns `Invalid`, with PD's
+    /// error text, if the keyspace is DEFAULT or the state transition is not allowed.
     pub fn set_keyspace_state(
         &mut self,
         now: Now,
@@ -209,6 +210,7 @@ impl Scheduler {
     }
 }
 
+/// Validates a keyspace name. The error starts with the same words as PD's.
 fn check_name(name: &str) -> Result<()> {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     let reason = match name {

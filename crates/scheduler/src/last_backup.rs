@@ -2,15 +2,16 @@
 //!
 //! A backup reports its completion by updating the service safe point [`LAST_BACKUP`]. The
 //! scheduler stores the time of the report as a service safe point that has already expired, and
-//! never purges it. The entry is therefore replicated and durable, but does not block GC. An older
-//! scheduler member can decode the record. It ignores the entry, and purges it if it becomes the
-//! leader.
+//! never purges this entry. The entry is therefore replicated and durable, but does not block GC.
+//!
+//! A scheduler member that runs an older version can decode the record. That member ignores the
+//! entry while it is a follower, and purges the entry after becoming the leader.
 
 use types::{Bytes, TimeStamp};
 
 use crate::{Now, Record, Scheduler};
 
-/// The reserved service id that `client::TxnClient::report_backup` uses to report a completed
+/// The reserved service ID that `client::TxnClient::report_backup` uses to report a completed
 /// backup.
 pub(crate) const LAST_BACKUP: &[u8] = b"tinykv-last-backup";
 

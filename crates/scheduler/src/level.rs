@@ -1,8 +1,8 @@
 //! The cluster's feature level ([`types::level`]). The first store sets it, an administrator can
 //! raise it, and it never decreases.
 //!
-//! The levels that stores support are not persisted. Each store reports its level when it registers
-//! and periodically afterwards. A store that has not reported since the scheduler started is
+//! Each store reports its highest supported level when it registers, and periodically afterwards.
+//! These reports are not persisted. A store that has not reported since the scheduler started is
 //! assumed to support only the first level.
 
 use types::{FeatureLevel, StoreId};
@@ -14,7 +14,7 @@ use crate::{Error, Record, Response, Result, Scheduler, StoreState};
 pub struct Levels {
     /// The cluster's feature level. Nodes do not write formats from a higher level.
     pub cluster: FeatureLevel,
-    /// The id, address and highest supported level of each store, excluding tombstones.
+    /// The ID, address and highest supported level of each store, excluding tombstones.
     pub stores: Vec<(StoreId, String, FeatureLevel)>,
 }
 
@@ -43,7 +43,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, `LevelNotSupported` if any store does not
-    /// support the level, and `Invalid` if this scheduler does not.
+    /// support `level`, and `Invalid` if this scheduler does not support `level`.
     pub fn raise_level(&mut self, level: FeatureLevel) -> Result<Response<()>> {
         let stores = self.levels()?.value.stores;
         if FeatureLevel::NEWEST < level {
@@ -64,8 +64,8 @@ impl Scheduler {
         Ok(self.cluster_response(()))
     }
 
-    /// Raises the cluster's feature level without checking the stores, capped at the highest level
-    /// this scheduler supports. Never lowers it.
+    /// Raises the cluster's feature level without checking that the stores support it. The level is
+    /// capped at the highest one that this scheduler supports, and is never lowered.
     pub(crate) fn advance_level(&mut self, level: FeatureLevel) {
         let level = level.min(FeatureLevel::NEWEST);
         if self.cluster.level < level {

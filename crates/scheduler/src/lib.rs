@@ -1,4 +1,4 @@
-//! The scheduler, tinykv's equivalent of TiKV's PD. It tracks stores and regions, allocates ids and
+//! The scheduler, tinykv's equivalent of TiKV's PD. It tracks stores and regions, allocates IDs and
 //! timestamps, stores the GC safe points, and schedules replicas and leaders.
 //!
 //! # Durability
@@ -12,17 +12,17 @@
 //! to that position. Most responses depend on records that are already durable and do not wait at
 //! all:
 //!
-//! - **Timestamps and ids** are allocated from windows that were persisted in advance. Only an
-//!   allocation beyond the durable window waits.
+//! - **Timestamps and IDs** are allocated from *windows*, ranges that were reserved in the log in
+//!   advance. Only an allocation beyond the durable window waits.
 //! - **Stores, settings, safe points, keyspaces and the key mode**: a response depends on the last
 //!   change to that part of the state.
 //! - **Regions** are only routing hints, because stores check the epoch of every request. Region
 //!   queries depend only on the bootstrap. However, a region heartbeat or split report is
 //!   acknowledged only once all earlier reports are durable. A client that learns of a split from a
-//!   store therefore finds the new regions here, even after a restart.
+//!   store therefore finds the new regions in the scheduler, even after a scheduler restart.
 //! - **Errors** depend on all earlier records.
 //!
-//! The log may have been restored from an old backup. After a start from disk, id and timestamp
+//! The log may have been restored from an old backup. After a start from disk, ID and timestamp
 //! allocation therefore waits until the stores have reported the highest values they have seen (see
 //! `id_tso_recovery.rs`).
 //!
@@ -31,8 +31,8 @@
 //! # Placement
 //!
 //! Stores and region leaders send heartbeats, and the scheduler sends operator steps to region
-//! leaders ([`DispatchedStep`]). Both may be delayed, duplicated or lost. Scheduling decisions are
-//! pure functions of a cluster view:
+//! leaders ([`DispatchedStep`]). Heartbeats and steps may be delayed, duplicated or lost.
+//! Scheduling decisions are pure functions of a cluster view:
 //!
 //! ```text
 //!  heartbeats ──▶ cluster/ ──view──▶ checker/, balance/ ──plan──▶ operator/ ──step──▶ region leader
@@ -41,18 +41,18 @@
 //! ```
 //!
 //! [`Scheduler::tick`] drives this loop (see `placement.rs`). An operator's current step is sent in
-//! the region heartbeat response, and is pushed again if no heartbeat arrives. Operators are not
-//! persisted. After a restart, the checkers detect any half-finished change.
+//! the region heartbeat response. If no heartbeat arrives, the step is pushed to the leader again.
+//! Operators are not persisted. After a restart, the checkers detect any half-finished change.
 //!
 //! # Core and shell
 //!
 //! [`Scheduler`] is a pure state machine (a core) with no clock, threads, system randomness or I/O.
 //! The caller passes the time with each request ([`Now`]) and collects new records with
-//! [`Scheduler::take_outbox`]. [`group::Replicated`] is a second core that wraps it. With several
-//! scheduler members the log is a Raft log, and "durable" means "persisted on a quorum".
-//! [`SchedulerHandle`] is the I/O driver (the shell). It holds the core behind a mutex, runs a
-//! thread that writes and fsyncs the log in batches, and returns futures for responses that have to
-//! wait.
+//! [`Scheduler::take_outbox`]. [`group::Replicated`] is a second core, which wraps `Scheduler` and
+//! replicates its records. With several scheduler members the log is a Raft log, and "durable"
+//! means "persisted on a quorum". [`SchedulerHandle`] is the I/O driver (the shell). It holds the
+//! core behind a mutex, runs a thread that writes and fsyncs the log in batches, and returns
+//! futures for responses that have to wait.
 #![forbid(unsafe_code)]
 
 mod balance;
@@ -124,12 +124,12 @@ pub struct Now {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition(pub u64);
 
-/// A response, with the log position that must be durable before the response is sent.
+/// A response that must not be sent until the log is durable up to a given position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use = "a response must not be sent until the log is durable up to `after`"]
 pub struct Response<T> {
     /// The response payload.
     pub value: T,
-    /// The log position that must be durable before `value` is sent.
+    /// The log must be durable up to this position before `value` is sent.
     pub after: LogPosition,
 }

@@ -1,8 +1,8 @@
 //! Mutants: typical scheduler bugs that the `mutants` feature can inject. The simulator must detect
 //! all of them. Enable one at a time with `types::marks::set_mutant`.
 
-/// Placement mutants, each with its name and the failure it causes. They can be detected with
-/// modelled stores.
+/// The placement mutants, as pairs of a name and the failure that the mutant causes. A simulation
+/// with modelled stores is enough to detect them.
 pub const MUTANTS: &[(&str, &str)] = &[
     ("balance_without_tolerance", "a balanced cluster keeps moving peers and leaders"),
     ("ids_before_they_are_durable", "a region leader receives an id that a crash rolls back"),
@@ -31,8 +31,8 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Registration and scheduler replication mutants. Detecting them requires real stores and several
-/// scheduler members.
+/// The mutants of store registration and scheduler replication. Detecting them requires real stores
+/// and several scheduler members.
 pub const MUTANTS_WITH_STORES: &[(&str, &str)] = &[
     ("a_deposed_leader_keeps_its_state", "a deposed leader keeps state from uncommitted records"),
     (

@@ -22,7 +22,8 @@ use crate::{
     operator::{Cause, Change, Class, Draft, Operator, Operators, Plan, Priority, build},
 };
 
-/// How often to check whether offline stores are empty and can become tombstones.
+/// How often to check for offline stores that are empty and can be *buried*, which is PD's term for
+/// turning a store into a tombstone.
 const BURY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of operators that each balancer creates per tick.
@@ -34,20 +35,20 @@ pub(crate) struct Placement {
     config: ScheduleConfig,
     rng: Rng,
     pub(crate) operators: Operators,
-    /// The time of the last tick, which is also used as the arrival time of region heartbeats.
+    /// The time of the last tick. It also serves as the arrival time of region heartbeats.
     now: Duration,
     /// Whether enough regions have sent a heartbeat for scheduling to start.
     is_prepared: bool,
     next_patrol: Duration,
     next_bury: Duration,
-    /// The key at which the next patrol resumes.
+    /// The key at which the next patrol (the checkers' scan over all regions) resumes.
     cursor: Bytes,
     leader_backoff: Backoff,
     region_backoff: Backoff,
 }
 
-/// The interval between balancer runs, which grows exponentially while the balancer finds nothing
-/// to move.
+/// The backoff between runs of a balancer. The interval grows exponentially while the balancer
+/// finds nothing to move.
 #[derive(Clone, Copy, Debug, Default)]
 struct Backoff {
     interval: Duration,
@@ -105,21 +106,22 @@ impl Scheduler {
         &self.placement.config
     }
 
-    /// Sets the random number generator used to break ties. The default one is seeded with the
-    /// cluster id.
+    /// Sets the random number generator used to break ties. The default generator is seeded with
+    /// the cluster ID.
     pub fn set_rng(&mut self, rng: Rng) {
         self.placement.rng = rng;
     }
 
-    /// Takes the operator steps to push to region leaders without waiting for a heartbeat. The
-    /// caller must call this after each [`tick`](Scheduler::tick) and send each step to the
-    /// leader's store. Delivery may fail, since unfinished steps are sent again.
+    /// Takes the queued operator steps, which are pushed to region leaders instead of being sent in
+    /// heartbeat responses. The caller must call this after each [`tick`](Scheduler::tick) and send
+    /// each step to the leader's store. A failed delivery is harmless, because unfinished steps are
+    /// sent again.
     pub fn take_dispatched_steps(&mut self) -> Response<Vec<DispatchedStep>> {
         let outbox = self.placement.operators.take_steps();
         Response { value: outbox.steps.into_values().collect(), after: outbox.after }
     }
 
-    /// Returns the region's running operator, or one that finished within
+    /// Returns the region's running operator, or else an operator that finished within the last
     /// [`OPERATOR_RECORD_TTL`](limits::OPERATOR_RECORD_TTL).
     ///
     /// # Errors
@@ -132,7 +134,7 @@ impl Scheduler {
         Ok(Response { value, after: LogPosition::default() })
     }
 
-    /// Returns all running operators, ordered by region id.
+    /// Returns all running operators, ordered by region ID.
     pub fn operators(&self) -> Response<Vec<OperatorInfo>> {
         let running = self.placement.operators.running();
         let value = running.filter_map(|operator| self.placement.operators.info(operator.region));
@@ -140,11 +142,11 @@ impl Scheduler {
     }
 
     /// Adds an admin operator for a region, replacing any lower-priority operator that is running
-    /// on it.
+    /// on the region.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `KeyTooLarge` if a split key is too large.
-    /// Returns `Invalid` if the region does not exist, the change does not apply to it, or it
+    /// Returns `Invalid` if the region does not exist, the change cannot be applied, or the region
     /// already has an operator of equal or higher priority.
     pub fn add_operator(&mut self, region: RegionId, change: Change) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
@@ -208,8 +210,8 @@ impl Scheduler {
         ClusterView::new(&self.cluster, &self.placement.operators, self.health())
     }
 
-    /// Returns the operator step to send in a region's heartbeat response, and the log position
-    /// that must be durable first.
+    /// Returns the operator step to send in a region's heartbeat response, together with a log
+    /// position. The step must not be sent until the log is durable up to that position.
     pub(crate) fn dispatch_step(
         &mut self,
         region: RegionId,
@@ -221,8 +223,8 @@ impl Scheduler {
         operators.on_report(self.cluster.regions.get(region)?, &health, *now)
     }
 
-    /// Sets the current time for scheduling. Stores and regions that are already known at the first
-    /// call are treated as last seen at that time.
+    /// Sets the current time for scheduling. The first call also starts the liveness timeouts of
+    /// all stores and regions that are already known.
     pub(crate) fn set_placement_time(&mut self, now: Duration) {
         self.placement.now = now;
         if self.cluster.started_at.is_none() {
@@ -264,8 +266,9 @@ impl Scheduler {
         self.placement.config.prepare_timeout <= since_start
     }
 
-    /// Returns whether scheduling can start. This requires heartbeats from 80% of regions, both
-    /// overall and on each store that is up, unless `prepare_timeout` has elapsed.
+    /// Returns whether scheduling can start. At least 80% of the regions must have sent a
+    /// heartbeat, both overall and on each store that is up. After `prepare_timeout`, scheduling
+    /// starts regardless.
     fn is_prepared(&mut self) -> bool {
         if self.placement.is_prepared {
             return true;
@@ -310,8 +313,8 @@ impl Scheduler {
             if !self.has_capacity_for(Class::Repair) {
                 break;
             }
-            // Check again, because operators started earlier in this loop have changed the store
-            // loads.
+            // Run the checkers on the region again, because operators started earlier in this loop
+            // have changed the store loads.
             let plan = {
                 let region = self.cluster.regions.get(planned.region);
                 region.and_then(|region| checker::check(&self.view(), region))
@@ -324,8 +327,8 @@ impl Scheduler {
 
     fn balance(&mut self) {
         let (now, regions) = (self.placement.now, &self.cluster.regions);
-        // A region's size is unknown until its first heartbeat, which makes its stores appear
-        // emptier than they are.
+        // Wait until all regions have sent a heartbeat. A region's size is unknown before its first
+        // heartbeat, so its stores would appear emptier than they are.
         if regions.reported() < regions.len() && !self.prepare_timed_out() {
             return;
         }
@@ -408,8 +411,8 @@ impl Scheduler {
     }
 }
 
-/// Returns whether a store has no peers and no operator is adding one. The store's own heartbeat
-/// must also report zero regions, unless the store is disconnected.
+/// Returns whether a store has no peers and no operator is adding a peer to it. The store's own
+/// heartbeat must also report zero regions, unless the store is disconnected.
 fn is_empty(view: &ClusterView<'_>, known: &KnownStore) -> bool {
     let id = known.store.id;
     let reports_empty = known.stats.as_ref().is_some_and(|stats| stats.region_count == 0);

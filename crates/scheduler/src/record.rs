@@ -22,7 +22,7 @@ use crate::{
 pub enum Record {
     /// Creates the cluster. This is always the first record and occurs exactly once.
     Created {
-        /// The cluster id.
+        /// The cluster ID.
         cluster_id: ClusterId,
         /// The cluster's API mode.
         api_mode: ApiMode,
@@ -32,8 +32,8 @@ pub enum Record {
     Bootstrapped,
     /// Adds a store or updates its metadata.
     StorePut(Store),
-    /// Adds a region or updates its range, epoch, peers or leader. Removes any regions that it
-    /// overlaps.
+    /// Adds a region or updates its range, epoch, peers or leader. Any overlapping regions are
+    /// removed.
     RegionPut {
         /// The region metadata.
         region: Region,
@@ -44,7 +44,7 @@ pub enum Record {
     ConfigPut(ClusterConfig),
     /// Pins the key mode (raw or transactional), as determined by the first write.
     KeyModePinned(KeyMode),
-    /// Extends the id window. Ids below `end` may have been allocated.
+    /// Extends the ID window. IDs below `end` may have been allocated.
     IdWindow {
         /// The exclusive end of the window.
         end: u64,
@@ -59,7 +59,7 @@ pub enum Record {
     GcSafePoint(TimeStamp),
     /// Adds or updates a service safe point.
     ServiceSafePointPut {
-        /// The service id.
+        /// The service ID.
         service: Bytes,
         /// The timestamp that GC must not advance past.
         safe_point: TimeStamp,
@@ -68,12 +68,12 @@ pub enum Record {
     },
     /// Deletes a service safe point that was removed or has expired.
     ServiceSafePointRemoved {
-        /// The service id.
+        /// The service ID.
         service: Bytes,
     },
-    /// Purges a tombstone store's metadata, keeping only its id.
+    /// Purges a tombstone store's metadata, keeping only its ID.
     StorePurged {
-        /// The id of the purged store.
+        /// The ID of the purged store.
         store: StoreId,
     },
     /// Changes a scheduling setting.
@@ -88,26 +88,26 @@ pub enum Record {
     /// Sets the latest incarnation of a store's data directory. Directories with an older
     /// incarnation are stale copies.
     StoreIncarnation {
-        /// The store id.
+        /// The store ID.
         store: StoreId,
-        /// See [`types::Incarnation`].
+        /// The incarnation counter (see [`types::Incarnation`]).
         counter: u64,
-        /// See [`types::Incarnation`].
+        /// The random number that distinguishes copies with the same counter.
         number: u64,
     },
-    /// Records that the TSO has caught up with a forward jump of the wall clock.
+    /// Records the TSO's progress in catching up with a forward jump of the wall clock.
     ClockCorrected(Correction),
     /// Adds a scheduler member or updates its address.
     MemberPut(Member),
-    /// Removes a scheduler member. Its id is never reused.
+    /// Removes a scheduler member. Its ID is never reused.
     MemberRemoved {
-        /// The id of the removed member.
+        /// The ID of the removed member.
         id: u64,
     },
     /// Creates a keyspace or changes its state.
     KeyspacePut(Keyspace),
-    /// Sets the API mode of a cluster that was created without one, as chosen by the first store.
-    /// Snapshots never contain this record, because they store the chosen mode in `Created`.
+    /// Sets the API mode that the first store chose, in a cluster that was created without a fixed
+    /// mode. Snapshots never contain this record, because they store the chosen mode in `Created`.
     ApiModeChosen(ApiMode),
 }
 
@@ -330,9 +330,9 @@ mod tests {
         }
     }
 
-    /// Returns every record type with its expected encoding, with numbers in hex and strings in
-    /// quotes. Existing clusters have these bytes on disk, so add a new record type instead of
-    /// changing an encoding.
+    /// Returns every record type with its expected encoding. Numbers are written in hex and strings
+    /// in quotes. Existing clusters have these bytes on disk, so never change an encoding. Add a
+    /// new record type instead.
     fn golden() -> Vec<(Record, &'static str)> {
         vec![
             (

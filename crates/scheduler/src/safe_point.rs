@@ -1,15 +1,15 @@
 //! The GC safe point and service safe points.
 //!
 //! Stores act on the *GC safe point*: they may delete MVCC versions that are not visible at or
-//! after it. It never decreases.
+//! after it. The GC safe point never decreases.
 //!
 //! A *service safe point* keeps GC from advancing past a timestamp. A service such as a backup or
-//! changefeed registers one and renews it before its TTL expires. The GC worker fetches the minimum
-//! service safe point before it advances the GC safe point. Its own entry, `gc_worker`, always
-//! exists, starts at 0 and never expires.
+//! changefeed registers a service safe point and renews it before its TTL expires. The GC worker
+//! fetches the minimum service safe point before advancing the GC safe point. The GC worker's own
+//! entry, `gc_worker`, always exists, starts at 0 and never expires.
 //!
-//! A service safe point below the current minimum is ignored, because those versions may already
-//! have been deleted.
+//! A request to set a service safe point below the current minimum is ignored, because the versions
+//! that it would protect may already have been deleted.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,7 +17,7 @@ use types::{Bytes, TimeStamp};
 
 use crate::last_backup::LAST_BACKUP;
 
-/// The service id of the GC worker, which advances the GC safe point.
+/// The service ID of the GC worker, the client that advances the GC safe point.
 pub(crate) const GC_WORKER: &[u8] = b"gc_worker";
 
 /// The expiry time of entries that never expire. This is the largest value that the wire format can
@@ -27,7 +27,7 @@ pub(crate) const NEVER: u64 = i64::MAX.cast_unsigned();
 /// A service safe point, as returned to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSafePoint {
-    /// The service id.
+    /// The service ID.
     pub service: Bytes,
     /// The timestamp that GC must not advance past.
     pub safe_point: TimeStamp,
@@ -65,15 +65,15 @@ impl Default for SafePoints {
 }
 
 impl SafePoints {
-    /// Returns the minimum unexpired service safe point. Ties are broken by service id.
+    /// Returns the minimum unexpired service safe point. Ties are broken by service ID.
     pub(crate) fn smallest(&self, now_seconds: u64) -> ServiceSafePoint {
         self.alive(now_seconds)
             .min_by_key(|entry| entry.safe_point)
             .expect("the gc_worker service safe point should always exist")
     }
 
-    /// Returns the txn safe point. It is never below the GC safe point, since older versions may
-    /// have been deleted.
+    /// Returns the txn safe point. It is never below the GC safe point, because versions older than
+    /// the GC safe point may have been deleted.
     pub(crate) fn txn(&self, now_seconds: u64) -> TimeStamp {
         self.smallest(now_seconds).safe_point.max(self.gc)
     }
@@ -83,8 +83,9 @@ impl SafePoints {
         self.alive(now_seconds).filter(|entry| entry.service != GC_WORKER)
     }
 
-    /// Returns the unexpired service safe points, ordered by service id. Older clients advance only
-    /// the GC safe point, so `gc_worker` is reported as at least that value.
+    /// Returns the unexpired service safe points, ordered by service ID. `gc_worker` is never
+    /// reported below the GC safe point, because older clients advance the GC safe point without
+    /// updating `gc_worker`.
     fn alive(&self, now_seconds: u64) -> impl Iterator<Item = ServiceSafePoint> {
         let alive = self.entries().filter(move |(_, entry)| now_seconds <= entry.expires_at);
         alive.map(move |(service, entry)| ServiceSafePoint {
@@ -97,12 +98,12 @@ impl SafePoints {
         })
     }
 
-    /// Returns all entries except the one that stores the last backup time.
+    /// Returns all entries except `LAST_BACKUP`, which holds the time of the last backup.
     fn entries(&self) -> impl Iterator<Item = (&Bytes, &ServiceEntry)> {
         self.services.iter().filter(|(service, _)| *service != LAST_BACKUP)
     }
 
-    /// Returns the ids of the services whose safe points have expired.
+    /// Returns the IDs of the services whose safe points have expired.
     pub(crate) fn expired(&self, now_seconds: u64) -> Vec<Bytes> {
         let expired = self.entries().filter(|(_, entry)| entry.expires_at < now_seconds);
         expired.map(|(service, _)| service.clone()).collect()

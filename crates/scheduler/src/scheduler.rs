@@ -36,7 +36,7 @@ pub struct Scheduler {
     pub(crate) placement: Placement,
     pub(crate) ids: IdAllocator,
     pub(crate) oracle: Oracle,
-    /// The state of id and TSO recovery. It is not persisted, since the stores report again after
+    /// The state of ID and TSO recovery. It is not persisted, since the stores report again after
     /// every restart.
     pub(crate) id_tso_recovery: IdTsoRecovery,
     pub(crate) safe_points: SafePoints,
@@ -44,9 +44,10 @@ pub struct Scheduler {
     settings: BTreeMap<String, String>,
     /// The members of the scheduler group. Empty if the scheduler has always run standalone.
     members: BTreeMap<u64, Member>,
-    /// The ids of removed members.
+    /// The IDs of removed members.
     removed_members: BTreeSet<u64>,
-    /// Records that the caller has not yet taken to write to the log.
+    /// The records that still have to be written to the log. The caller collects them with
+    /// `take_outbox`.
     outbox: Vec<Record>,
     /// The end of the log, including the records in the outbox.
     position: LogPosition,
@@ -57,19 +58,19 @@ pub struct Scheduler {
 #[derive(Debug, Default)]
 pub(crate) struct Dependencies {
     bootstrap: LogPosition,
-    /// Covers stores, settings, keyspaces and the key mode, which change rarely enough to share one
-    /// position.
+    /// The last change to stores, settings, keyspaces or the key mode. These change rarely enough
+    /// to share one position.
     pub(crate) cluster: LogPosition,
-    /// Used to acknowledge region heartbeats and split reports. Region queries depend on
-    /// `bootstrap` instead.
+    /// The last change to a region. Acknowledgements of region heartbeats and split reports wait
+    /// for this position. Region queries wait only for `bootstrap`.
     pub(crate) regions: LogPosition,
     pub(crate) safe_points: LogPosition,
     ids: Windows,
     timestamps: Windows,
 }
 
-/// The end and log position of the last two id or TSO windows. Requests are served from the older
-/// window while the newest one is being persisted.
+/// The last two ID or TSO windows, each as the window's end and the log position of its record.
+/// Requests are served from the older window while the newest window is being persisted.
 #[derive(Debug, Default)]
 struct Windows {
     older: (u64, LogPosition),
@@ -82,7 +83,8 @@ impl Windows {
         self.newest = (end, position);
     }
 
-    /// Returns the log position that must be durable before `value` is sent to a client.
+    /// Returns the log position of the window that contains `value`. The log must be durable up to
+    /// that position before `value` is sent to a client.
     fn covering(&self, value: u64) -> LogPosition {
         assert!(value < self.newest.0, "allocated value must be within the window");
         if value < self.older.0 { self.older.1 } else { self.newest.1 }
@@ -90,8 +92,8 @@ impl Windows {
 }
 
 impl Scheduler {
-    /// Creates the scheduler of a new cluster. The `Created` record is not put in the outbox, since
-    /// every snapshot includes it.
+    /// Creates the scheduler of a new cluster. The `Created` record is not put in the outbox,
+    /// because every snapshot starts with that record.
     pub fn new(cluster_id: ClusterId, api_mode: ApiMode) -> Scheduler {
         Scheduler {
             cluster_id,
@@ -137,8 +139,8 @@ impl Scheduler {
         Ok(scheduler)
     }
 
-    /// Returns a compacted sequence of records that reproduces this state. It replaces the log up
-    /// to [`position`](Scheduler::position).
+    /// Returns a compacted sequence of records that reproduces this state. These records can
+    /// replace the log up to [`position`](Scheduler::position).
     pub fn snapshot(&self) -> Vec<Record> {
         let Cluster {
             bootstrapped,
@@ -146,7 +148,7 @@ impl Scheduler {
             config,
             key_mode,
             stores,
-            purged: forgotten,
+            purged,
             regions,
             ..
         } = &self.cluster;
@@ -161,7 +163,7 @@ impl Scheduler {
             let Incarnation { counter, number } = known.incarnation?;
             Some(Record::StoreIncarnation { store, counter, number })
         }));
-        records.extend(forgotten.iter().map(|&store| Record::StorePurged { store }));
+        records.extend(purged.iter().map(|&store| Record::StorePurged { store }));
         records.extend(
             regions
                 .iter()
@@ -197,7 +199,7 @@ impl Scheduler {
         std::mem::take(&mut self.outbox)
     }
 
-    /// Returns the cluster id.
+    /// Returns the cluster ID.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id
     }
@@ -207,7 +209,7 @@ impl Scheduler {
         self.api_mode
     }
 
-    /// Returns the members of the scheduler group by id. Empty if the scheduler has always run
+    /// Returns the members of the scheduler group by ID. Empty if the scheduler has always run
     /// standalone.
     pub fn members(&self) -> &BTreeMap<u64, Member> {
         &self.members
@@ -218,7 +220,7 @@ impl Scheduler {
         self.removed_members.contains(&id)
     }
 
-    /// Checks the cluster id of a request.
+    /// Checks the cluster ID of a request.
     ///
     /// # Errors
     /// Returns `ClusterMismatch` if the request is meant for another cluster.
@@ -227,8 +229,8 @@ impl Scheduler {
         if found == expected { Ok(()) } else { Err(Error::ClusterMismatch { expected, found }) }
     }
 
-    /// Runs periodic work: extends the TSO window before requests have to wait for it, and runs the
-    /// scheduling loop. The caller must call this every
+    /// Runs periodic work. It extends the TSO window in advance, so that requests need not wait for
+    /// an fsync, and runs the scheduling loop. The caller must call this every
     /// [`TSO_UPDATE_INTERVAL`](types::limits::TSO_UPDATE_INTERVAL), and then collect operator steps
     /// with [`take_dispatched_steps`](Scheduler::take_dispatched_steps).
     pub fn tick(&mut self, now: Now) {
@@ -249,7 +251,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// Returns `Invalid` unless `count` is between 1 and [`TSO_COUNT_MAX`], and `Busy` if the TSO
-    /// would run too far ahead of the clock. Returns `Recovering` during id and TSO recovery, and
+    /// would run too far ahead of the clock. Returns `Recovering` during ID and TSO recovery, and
     /// `Exhausted` if the timestamp would overflow.
     pub fn tso(&mut self, now: Now, count: u32) -> Result<Response<TimeStamp>> {
         self.check_recovered()?;
@@ -276,10 +278,10 @@ impl Scheduler {
         }
     }
 
-    /// Allocates `count` consecutive, cluster-wide unique ids. A count of 0 is treated as 1.
+    /// Allocates `count` consecutive, cluster-wide unique IDs. A count of 0 is treated as 1.
     ///
     /// # Errors
-    /// Returns `Recovering` during id and TSO recovery, and `Exhausted` if no ids are left.
+    /// Returns `Recovering` during ID and TSO recovery, and `Exhausted` if no IDs are left.
     pub fn alloc_id(&mut self, count: u32) -> Result<Response<IdBatch>> {
         self.check_recovered()?;
         let mut batch = self.ids.allocate(count);
@@ -330,9 +332,10 @@ impl Scheduler {
         Ok(Response { value: (), after: self.position })
     }
 
-    /// Registers a store or updates its metadata, without changing the state of an existing store.
-    /// If an empty, disconnected store has the same address, it becomes a tombstone. tinykv stores
-    /// use [`join`](Scheduler::join) instead.
+    /// Registers a store or updates its metadata. The lifecycle state of an existing store is not
+    /// changed. If another store has the same address and is empty and disconnected, that other
+    /// store becomes a tombstone. This is PD's `PutStore`. tinykv stores use
+    /// [`join`](Scheduler::join) instead.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, `StoreTombstone` if the store was removed, and
@@ -362,7 +365,7 @@ impl Scheduler {
         Ok(self.cluster_response(self.store_info(known)))
     }
 
-    /// Returns all stores that match `filter`, ordered by id.
+    /// Returns all stores that match `filter`, ordered by ID.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
@@ -376,9 +379,9 @@ impl Scheduler {
         Ok(self.cluster_response(stores.map(|known| self.store_info(known)).collect()))
     }
 
-    /// Builds the `StoreInfo` for a store. The last heartbeat time is converted to TSO time, so
-    /// that comparing it with a fresh timestamp gives its age even if the wall clock has jumped
-    /// since.
+    /// Builds the `StoreInfo` for a store, with the last heartbeat time converted to TSO time. A
+    /// client can then subtract that time from a fresh timestamp to get the heartbeat's age, even
+    /// if the wall clock has jumped in between.
     fn store_info(&self, known: &KnownStore) -> StoreInfo {
         let heartbeat =
             |heartbeat: Now| Now { wall_ms: self.oracle.time_of(heartbeat.monotonic), ..heartbeat };
@@ -394,8 +397,8 @@ impl Scheduler {
     pub fn store_heartbeat(&mut self, now: Now, stats: StoreStats) -> Result<Response<()>> {
         let known = self.cluster.check_reporting_store(stats.store_id)?;
         known.stats = Some(stats);
-        // The heartbeat's age is measured in TSO time. This call starts the TSO's clock if it is
-        // not running yet.
+        // The heartbeat's age is measured in TSO time. `time_ms` also initializes TSO time if this
+        // is its first use since startup.
         let wall_ms = self.oracle.time_ms(now);
         known.last_heartbeat = Some(Now { wall_ms, ..now });
         known.last_seen = Some(now.monotonic);
@@ -403,7 +406,8 @@ impl Scheduler {
         Ok(self.cluster_response(()))
     }
 
-    /// Sets a store's resolved timestamp, up to which it has seen all commits. Zero clears it.
+    /// Sets a store's resolved timestamp. The store has seen all commits up to this timestamp. A
+    /// timestamp of zero clears the value.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
@@ -434,8 +438,8 @@ impl Scheduler {
             RegionUpdate::Unchanged => self.cluster.regions.touch(id, self.placement.now()),
             _ => self.cluster.regions.put(report, Some(self.placement.now())),
         }
-        // Wait even if nothing changed, because the record for an identical earlier heartbeat may
-        // not be durable yet.
+        // The response must wait for the log even if nothing changed, because the record of an
+        // identical earlier heartbeat may not be durable yet.
         let acknowledged = self.depends_on.regions;
         Ok(match self.dispatch_step(id) {
             None => Response { value: None, after: acknowledged },
@@ -443,7 +447,7 @@ impl Scheduler {
         })
     }
 
-    /// Returns the region that contains `key`, which must be in its stored encoding.
+    /// Returns the region that contains `key`. The key must be encoded like region boundaries are.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
@@ -459,7 +463,7 @@ impl Scheduler {
         self.region_response(self.cluster.regions.find_previous(key).cloned())
     }
 
-    /// Returns the region with the given id.
+    /// Returns the region with the given ID.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.
@@ -467,7 +471,7 @@ impl Scheduler {
         self.region_response(self.cluster.regions.get(id).cloned())
     }
 
-    /// Returns up to `limit` regions that overlap `range`, in key order. The first one may start
+    /// Returns up to `limit` regions that overlap `range`, in key order. The first region may start
     /// before the range. A limit of 0 means no limit.
     ///
     /// # Errors
@@ -545,9 +549,10 @@ impl Scheduler {
         Ok(self.cluster_response(self.cluster.key_mode))
     }
 
-    /// Pins the key mode if it is not set yet, and returns the pinned mode. If two first writes
-    /// race, one wins and both get the same result. If a region was already split at a raw key, the
-    /// mode is always raw, because transactional clients cannot decode such a boundary.
+    /// Pins the key mode if it is not set yet, and returns the pinned mode. If two clients race to
+    /// make the first write, the first call wins and both clients get the same mode. If a region
+    /// was already split at a raw key, the raw mode is pinned regardless of `mode`, because
+    /// transactional clients cannot decode a raw region boundary.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if the API mode is not v1.
@@ -580,16 +585,18 @@ impl Scheduler {
     }
 
     /// Sets a service safe point, which keeps GC from advancing past `safe_point` for
-    /// `ttl_seconds`. A TTL of zero or less removes it. A safe point below the current minimum is
-    /// ignored.
+    /// `ttl_seconds`. A TTL of zero or less removes the service safe point. A safe point below the
+    /// current minimum is ignored. The entry for `gc_worker` is the txn safe point (see
+    /// `gc_state.rs`).
     ///
-    /// Returns the resulting minimum service safe point, from which the caller can tell whether its
-    /// update took effect. The entry for `gc_worker` is the txn safe point (see `gc_state.rs`).
+    /// Returns the minimum service safe point after the update. If the minimum is above
+    /// `safe_point`, the update was ignored.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `Busy` if there are too many service safe
-    /// points. Returns `Invalid` if the service id is empty or too long, or if it is `gc_worker`
-    /// and `ttl_seconds` is not `i64::MAX`, since that entry must never expire or be removed.
+    /// points. Returns `Invalid` if the service ID is empty or too long. Also returns `Invalid` if
+    /// the service is `gc_worker` and `ttl_seconds` is not `i64::MAX`, because that entry must
+    /// never expire or be removed.
     pub fn update_service_safe_point(
         &mut self,
         now: Now,
@@ -637,9 +644,9 @@ impl Scheduler {
         })
     }
 
-    /// Returns the time in Unix seconds that is used to expire service safe points. It starts at
-    /// the TSO time after each restart and then follows the monotonic clock, so wall clock jumps do
-    /// not affect TTLs.
+    /// Returns the current time of the clock that expires service safe points, in Unix seconds.
+    /// This clock starts at the TSO time after each restart and then follows the monotonic clock,
+    /// so wall clock jumps do not affect TTLs.
     pub(crate) fn ttl_clock_seconds(&mut self, now: Now) -> u64 {
         let oracle_ms = self.oracle.time_ms(now);
         let (since, origin_ms) =
@@ -670,7 +677,7 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Prepares this scheduler to serve as the leader. Skips the rest of the id and TSO windows,
+    /// Prepares this scheduler to serve as the leader. Skips the rest of the ID and TSO windows,
     /// since the previous leader may have allocated from them.
     pub(crate) fn become_leader(&mut self) {
         if mutant!("a_new_leader_goes_on_within_the_window") {

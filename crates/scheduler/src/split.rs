@@ -1,4 +1,4 @@
-//! Region splits: allocates ids for the new regions, and records split reports before stores
+//! Region splits: allocates IDs for the new regions, and records split reports before stores
 //! redirect clients to the new regions.
 
 use types::{ApiMode, Bytes, KeyMode, KeyRange, Peer, PeerId, Region, RegionId, key, limits};
@@ -8,17 +8,17 @@ use crate::{
     cluster::{RegionUpdate, is_behind},
 };
 
-/// The ids allocated for one new region.
+/// The IDs allocated for one new region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitIds {
-    /// The id of the new region.
+    /// The ID of the new region.
     pub region: RegionId,
-    /// The ids of the new region's peers, in the same order as the parent region's peers.
+    /// The IDs of the new region's peers, in the same order as the parent region's peers.
     pub peers: Vec<PeerId>,
 }
 
 impl Scheduler {
-    /// Allocates the ids for one new region to be split off `region`.
+    /// Allocates the IDs for one new region to be split off `region`.
     ///
     /// # Errors
     /// Returns the same errors as [`ask_batch_split`](Scheduler::ask_batch_split).
@@ -30,13 +30,13 @@ impl Scheduler {
         })
     }
 
-    /// Allocates the ids for `count` new regions to be split off `region`. The leader is not
-    /// obliged to perform the split. Unused ids are never reallocated.
+    /// Allocates the IDs for `count` new regions to be split off `region`. The region's leader may
+    /// still decide not to split. Unused IDs are never reallocated.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `StaleRegion` if the scheduler has a newer
     /// epoch for the region. Returns `Invalid` if no known region has the same start key, or
-    /// `count` is 0 or too large. Returns `Recovering` or `Exhausted` if id allocation fails.
+    /// `count` is 0 or too large. Returns `Recovering` or `Exhausted` if ID allocation fails.
     pub fn ask_batch_split(
         &mut self,
         region: &Region,
@@ -44,7 +44,7 @@ impl Scheduler {
     ) -> Result<Response<Vec<SplitIds>>> {
         self.cluster.check_bootstrapped()?;
         // Look the region up by start key, as PD does. After a split, the range may be cached under
-        // a different region id.
+        // a different region ID.
         let known = self.cluster.regions.find(&region.range.start);
         let Some(known) = known.filter(|known| known.region.range.start == region.range.start)
         else {
@@ -59,7 +59,7 @@ impl Scheduler {
                 region: region.id,
                 epoch: region.epoch,
                 known_region: known.region.id,
-                known: known.region.epoch,
+                known_epoch: known.region.epoch,
             });
         }
         let peers = u32::try_from(region.peers.len()).unwrap_or(u32::MAX);
@@ -83,12 +83,14 @@ impl Scheduler {
         Ok(Response { value, after })
     }
 
-    /// Checks that `keys`, given in their stored encoding, are valid region boundaries.
+    /// Checks that `keys` are valid region boundaries. The keys must be given in their stored
+    /// encoding.
     ///
     /// # Errors
-    /// Returns `KeyTooLarge` if a key exceeds the key size limit. Requests with such a key are
-    /// rejected, so a scan could not continue past the preceding region. Returns `Invalid` for a
-    /// raw key in a cluster that uses encoded keys, since clients could not decode the boundary.
+    /// Returns `KeyTooLarge` if a key exceeds the key size limit. Stores reject requests that
+    /// contain an oversized key, so a scan could never continue into a region that starts at that
+    /// key. Returns `Invalid` for a raw key in a cluster that uses encoded keys, because clients
+    /// could not decode the boundary.
     pub fn check_split_keys<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> Result<()> {
         // Until the first write pins the key mode, a v1 cluster may use either raw or encoded keys.
         let is_encoded =
@@ -124,8 +126,8 @@ impl Scheduler {
     }
 
     /// Records that a region was split into `regions`, given in key order. Newer cached regions are
-    /// left unchanged. The response is held until the new regions are durable, so a store that
-    /// waits for it can safely redirect clients to the scheduler.
+    /// left unchanged. The response is held until the new regions are durable. Once a store has the
+    /// response, it can safely tell clients to look the new regions up in the scheduler.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `Invalid` if `regions` is empty or not
@@ -143,7 +145,7 @@ impl Scheduler {
             )));
         }
         // Until the new regions send heartbeats, assume that they share the parent's size equally
-        // and have their leaders on the same store.
+        // and that their leaders are on the same store as the parent's leader.
         let parent = self.cluster.regions.find(&regions[0].range.start).cloned();
         let share = |of: fn(&RegionInfo) -> u64| {
             parent.as_deref().map_or(0, of) / u64::try_from(regions.len()).unwrap_or(u64::MAX)
@@ -169,13 +171,15 @@ impl Scheduler {
                 Ok(RegionUpdate::Region) => {
                     let region = info.region.clone();
                     self.commit(Record::RegionPut { region, leader });
-                    // Do not schedule the region until a heartbeat reports the health of its peers.
-                    // Dispatching ends any operator that was running on it.
+                    // Cache the region without a heartbeat time, so that it is not scheduled until
+                    // a heartbeat reports the health of its peers. `dispatch_step` ends any
+                    // operator that was running on the region before the split.
                     let id = info.region.id;
                     self.cluster.regions.put(info, None);
                     let _ = self.dispatch_step(id);
                 }
-                // The region's own heartbeat arrived first and is more complete.
+                // A heartbeat from this region arrived before the split report. Keep the
+                // heartbeat's data, because it is more complete.
                 Ok(_) | Err(Error::StaleRegion { .. }) => {}
                 Err(error) => return Err(error),
             }

@@ -1,20 +1,21 @@
 //! The on-disk log and snapshot of a scheduler member, accessed through [`runtime::Fs`].
 //!
-//! `SNAPSHOT` contains the records of a state and the sequence number of the log file that follows
-//! it, `LOG-n`. A standalone member's log contains *batches* of records. A group member's log
-//! contains *writes*, each consisting of Raft entries and a hard state. A batch or write is
-//! appended only after the previous one is fsynced, so only the last one can be torn.
+//! The `SNAPSHOT` file contains the records that reproduce a state. It also contains the sequence
+//! number `n` of the log file `LOG-n`, which holds everything written since the snapshot. A
+//! standalone member's log contains *batches* of records. A group member's log contains *writes*,
+//! each consisting of Raft entries and a hard state. A batch or write is appended only after the
+//! previous one is fsynced, so only the last one can be torn.
 //!
-//! To compact the log, a new log file is created first, and the snapshot is then atomically
-//! replaced by one that refers to the new file. The snapshot on disk therefore always has a
+//! To compact the log, a new log file is created first. The snapshot is then atomically replaced by
+//! a new snapshot that refers to the new log file. The snapshot on disk therefore always has a
 //! matching log.
 //!
-//! Recovery truncates a torn tail. If corrupt data is followed by an intact batch, the data had
-//! been fsynced and may have been acknowledged, so recovery fails instead. Corruption of the last
-//! batch cannot be distinguished from a torn write.
+//! Recovery truncates a torn tail. If an intact batch follows the corrupt data, that data was
+//! fsynced and may have been acknowledged, so recovery fails instead of truncating. Corruption of
+//! the last batch cannot be distinguished from a torn write.
 //!
 //! A member that has always been standalone uses the file format of the first release.
-//! [`Storage::put_group_snapshot`] irreversibly converts it to the group format.
+//! [`Storage::put_group_snapshot`] irreversibly converts the member's files to the group format.
 //!
 //! The formats are described in docs/internals/formats.md. This is not a general-purpose log: it
 //! has a single writer and is read only at startup.
@@ -88,7 +89,8 @@ impl Batch {
 pub struct Write {
     /// The new term, vote and commit index.
     pub hard_state: HardState,
-    /// The entries to append. They replace any existing entries from their first index onwards.
+    /// The entries to append. They replace all existing entries at or after the index of the first
+    /// new entry.
     pub entries: Vec<Entry>,
 }
 
@@ -101,8 +103,8 @@ pub struct Recovered {
     pub records: Vec<Record>,
     /// The log position after `records`.
     pub position: LogPosition,
-    /// The Raft log that follows the snapshot. `None` for a standalone member, whose records are
-    /// all committed.
+    /// The Raft log that follows the snapshot. `None` for a standalone member, because all of its
+    /// records are committed.
     pub group: Option<GroupLog>,
     /// The number of bytes truncated from a torn log tail.
     pub truncated_bytes: u64,
@@ -134,7 +136,8 @@ pub struct Storage {
     /// The number of writes in a group member's log. `None` for a standalone member.
     writes: Option<u64>,
     snapshot_len: u64,
-    /// The log is compacted once it is larger than both this many bytes and the snapshot.
+    /// The compaction threshold in bytes. The log is compacted once it is larger than this
+    /// threshold and also larger than the snapshot.
     log_bytes: u64,
     poisoned: Option<Arc<Error>>,
 }
@@ -149,7 +152,7 @@ struct Checkpoint<'a> {
 }
 
 impl Storage {
-    /// Creates the files of a new member in an existing directory, overwriting any left by an
+    /// Creates the files of a new member in an existing directory, overwriting any files left by an
     /// interrupted attempt. `records` is a snapshot at `position`.
     ///
     /// # Errors
@@ -180,9 +183,9 @@ impl Storage {
         Storage::create_log(fs, dir, 1, log_bytes, &Checkpoint { records, position, group })
     }
 
-    /// Returns whether the directory contains an initialized member. Checking the snapshot is
-    /// enough, because it is installed atomically after the log is created. A joining member that
-    /// is still waiting for the group's snapshot is not initialized.
+    /// Returns whether the directory contains an initialized member. Only the snapshot file is
+    /// checked, because that file is installed atomically after the log is created. A joining
+    /// member that is still waiting for the group's snapshot is not initialized.
     ///
     /// # Errors
     /// Returns `Io` if the snapshot cannot be read.
@@ -314,8 +317,8 @@ impl Storage {
     }
 
     /// Durably replaces the log and snapshot of a group member, converting a standalone member to
-    /// the group format if needed. `meta` is the snapshot's position in the Raft log, and `rest` is
-    /// the Raft state that follows it.
+    /// the group format if needed. `meta` is the snapshot's position in the Raft log. `raft_state`
+    /// holds the hard state and the entries that follow the snapshot.
     ///
     /// # Errors
     /// Returns the same errors as [`put_snapshot`](Storage::put_snapshot).
@@ -336,7 +339,7 @@ impl Storage {
         let created = Storage::create_log(fs, &self.dir, sequence, self.log_bytes, checkpoint);
         let old_path = self.log_path.clone();
         *self = self.poison_on_error(created)?;
-        // If this fails, the file is removed at the next startup.
+        // If the removal fails, the old log file is removed at the next startup.
         let _ = self.fs.remove(&old_path);
         Ok(())
     }
@@ -404,8 +407,8 @@ fn create_file(fs: &dyn Fs, dir: &Path, path: &Path, bytes: &[u8]) -> io::Result
 /// Truncates the log after its last intact batch, and makes the replayed data durable.
 ///
 /// If the previous process crashed before its fsync, or the fsync failed, the last batch and the
-/// file length may exist only in the page cache. Another fsync alone is not guaranteed to flush
-/// them, so both are written again first.
+/// file length may exist only in the page cache. Another fsync is not guaranteed to flush that
+/// data, so the batch is rewritten and the file length is set again before the fsync.
 fn make_durable(log: &dyn File, bytes: &[u8], replayed: &Replayed) -> io::Result<()> {
     let Replayed { last, len, .. } = *replayed;
     log.write_all_at(&bytes[last as usize..len as usize], last)?;

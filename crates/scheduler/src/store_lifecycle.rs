@@ -1,7 +1,7 @@
 //! The store lifecycle: up, offline (being decommissioned), tombstone, and purged.
 //!
 //! ```text
-//!  put_store ──▶ up ──remove_store──▶ offline ──no peers left──▶ tombstone ──purge──▶ only the id is kept
+//!  put_store ──▶ up ──remove_store──▶ offline ──no peers left──▶ tombstone ──purge──▶ only the ID is kept
 //!                 ▲                      │
 //!                 └──────restore_store───┘
 //! ```
@@ -9,7 +9,7 @@
 //! A store that is permanently lost along with its data can be turned into a tombstone immediately
 //! with [`Scheduler::declare_stores_lost`].
 //!
-//! Store ids are never reused. A node that comes back with the data of a removed store is rejected
+//! Store IDs are never reused. A node that comes back with the data of a removed store is rejected
 //! with `StoreTombstone`.
 
 use std::collections::BTreeSet;
@@ -23,9 +23,9 @@ use crate::{
 };
 
 impl Scheduler {
-    /// Starts decommissioning a store by marking it offline. Its peers are moved to other stores as
-    /// capacity allows, and it becomes a tombstone once it is empty. Does nothing if the store is
-    /// already offline.
+    /// Starts decommissioning a store by marking it offline. The store's peers are moved to other
+    /// stores as capacity allows, and the store becomes a tombstone once it is empty. Does nothing
+    /// if the store is already offline.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, and `StoreNotFound` or `StoreTombstone` if the
@@ -43,14 +43,14 @@ impl Scheduler {
     /// # Errors
     /// Returns `NotEnoughStores` if too few stores or failure domains remain.
     pub fn check_removal(&self, id: StoreId) -> Result<()> {
-        let others = self
+        let capacity = self
             .schedule_config()
             .replica_capacity(self.replacement_stores(id).map(|known| &known.store));
         let replicas = self.cluster.config.max_peer_count;
         let regions = self.cluster.regions.of_store(id).regions;
-        match regions == 0 || usize::try_from(replicas).is_ok_and(|required| required <= others) {
+        match regions == 0 || usize::try_from(replicas).is_ok_and(|required| required <= capacity) {
             true => Ok(()),
-            false => Err(Error::NotEnoughStores { id, regions, replicas, others }),
+            false => Err(Error::NotEnoughStores { id, regions, replicas, replica_capacity: capacity }),
         }
     }
 
@@ -66,21 +66,19 @@ impl Scheduler {
         }
         if self.schedule_config().replica_schedule_limit == 0 {
             return Some(format!(
-                "cannot decommission store {id}: its regions ({regions}) are not moved while \
-                 replica-schedule-limit is 0; raise the limit"
+                "cannot decommission store {id}: it still holds {regions} region(s), and no replicas are moved while replica-schedule-limit is 0; raise the limit"
             ));
         }
         let stranded = self.regions_without_space(id);
         (0 < stranded).then(|| {
             format!(
-                "cannot decommission store {id}: every store that could take its regions \
-                 ({stranded}) is low on space; free up disk space or add a store"
+                "cannot decommission store {id}: {stranded} region(s) cannot be moved, because every possible target store is low on space; free up disk space or add a store"
             )
         })
     }
 
-    /// Returns the stores that could take over the replicas of store `id`. Includes disconnected
-    /// stores, but not down ones.
+    /// Returns the stores that could take over the replicas of store `id`. Disconnected stores are
+    /// included, but down stores are not.
     fn replacement_stores(&self, id: StoreId) -> impl Iterator<Item = &KnownStore> {
         let health = self.health();
         self.cluster.stores.values().filter(move |KnownStore { store, .. }| {
@@ -118,13 +116,13 @@ impl Scheduler {
         self.set_state(id, StoreState::Up)
     }
 
-    /// Checks that the stores can be declared lost. They must all be registered and disconnected,
-    /// and at least one other store must remain.
+    /// Checks that the given stores can be declared lost. They must all be registered and
+    /// disconnected, and at least one other store must remain.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` before bootstrap, `StoreNotFound` for an unknown store, and
-    /// `StoreAlive` for one that may still be running. Returns `Invalid` if `ids` is empty or no
-    /// store would remain.
+    /// `StoreAlive` for a store that may still be running. Returns `Invalid` if `ids` is empty or
+    /// no store would remain.
     pub fn check_declare_lost(&self, ids: &[StoreId]) -> Result<Response<()>> {
         self.cluster.check_bootstrapped()?;
         if ids.is_empty() {
@@ -165,24 +163,25 @@ impl Scheduler {
         Ok(self.cluster_response(()))
     }
 
-    /// Returns the ids of all tombstone stores, including purged ones.
+    /// Returns the IDs of all tombstone stores, including purged ones.
     pub fn removed_stores(&self) -> BTreeSet<StoreId> {
         let stores = self.cluster.stores.values().map(|known| &known.store);
         let removed = stores.filter(|store| store.state == StoreState::Tombstone);
         removed.map(|store| store.id).chain(self.cluster.purged.iter().copied()).collect()
     }
 
-    /// Returns whether any region lost its quorum to removed stores and has not been recovered yet.
+    /// Returns whether any region has lost its quorum because its stores were removed, and has not
+    /// been recovered yet.
     pub fn has_lost_regions(&self) -> bool {
         let removed = self.removed_stores();
         let known = self.cluster.regions.iter().map(|info| &info.region);
         self.cluster.bootstrapped && !removed.is_empty() && needs_recovery(&removed, known)
     }
 
-    /// Records that a store's region heartbeat stream closed and was not replaced by a newer one.
-    /// This suggests a failure long before the heartbeat timeout would. The store receives no new
-    /// leaders or peers until its next heartbeat or
-    /// [`store_stream_opened`](Scheduler::store_stream_opened), but nothing is moved off it.
+    /// Records that a store's region heartbeat stream has closed and no newer stream has replaced
+    /// it. A closed stream signals a failure long before the heartbeat timeout expires. The store
+    /// receives no new leaders or peers until its next heartbeat or
+    /// [`store_stream_opened`](Scheduler::store_stream_opened). Its existing peers are not moved.
     pub fn store_stream_closed(&mut self, id: StoreId) {
         self.set_stream_closed(id, true);
     }
@@ -198,7 +197,7 @@ impl Scheduler {
         }
     }
 
-    /// Purges the metadata of all tombstone stores and returns their ids. The ids remain reserved.
+    /// Purges the metadata of all tombstone stores and returns their IDs. The IDs remain reserved.
     ///
     /// # Errors
     /// Returns `NotBootstrapped` if the cluster is not bootstrapped.

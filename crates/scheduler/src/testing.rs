@@ -1,5 +1,5 @@
-//! Test support: runs individual scheduling decisions, and models how a region leader executes
-//! operator steps.
+//! Test support. This module runs individual scheduling decisions, and models how a region leader
+//! executes operator steps.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -26,7 +26,7 @@ pub enum Decision {
     BalanceLeader,
 }
 
-/// A store load that overrides the one computed from the known regions.
+/// A store load that overrides the load computed from the cached regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LoadOverride {
     /// The total size of the store's regions in bytes.
@@ -36,7 +36,7 @@ pub struct LoadOverride {
 }
 
 /// Runs a decision on the current cluster view and returns the resulting operator without starting
-/// it. New peers get id 0.
+/// it. New peers get ID 0.
 pub fn decide(
     scheduler: &Scheduler,
     decision: Decision,
@@ -67,8 +67,8 @@ pub fn set_time(scheduler: &mut Scheduler, now: Duration) {
     scheduler.set_placement_time(now);
 }
 
-/// Returns the reasons, if any, why a store cannot receive a peer, give up a peer, and receive a
-/// leader, in that order.
+/// Returns the results of a store's three filters, in this order: receiving a peer, giving up a
+/// peer, and receiving a leader. `None` means that the store passes the filter.
 pub fn filter_reasons(scheduler: &Scheduler, store: StoreId) -> [Option<FilterReason>; 3] {
     let view = scheduler.view();
     [
@@ -78,7 +78,7 @@ pub fn filter_reasons(scheduler: &Scheduler, store: StoreId) -> [Option<FilterRe
     ]
 }
 
-/// Applies an instruction to a region as if its leader had executed it immediately. If
+/// Applies an instruction to a region as if the region leader had executed it immediately. If
 /// `new_peers_lag` is set, new peers start out as pending. Splits are not supported.
 ///
 /// # Errors

@@ -4,14 +4,17 @@
 //! A timestamp consists of a physical time in milliseconds and a logical counter. Clients subtract
 //! timestamps to compute durations such as lock TTLs, so the physical part must advance at roughly
 //! the rate of real time. The oracle therefore keeps its own *TSO time*, which slews towards the
-//! wall clock instead of jumping with it. It runs at 0.9 times the rate of the monotonic clock
-//! after the wall clock is set back, and at 1.1 times after it is set forward. It jumps only if the
-//! wall clock is more than a day ahead.
+//! wall clock instead of jumping with it. TSO time runs at 0.9 times the rate of the monotonic
+//! clock after the wall clock is set back, and at 1.1 times that rate after the wall clock is set
+//! forward. TSO time jumps only if the wall clock is more than a day ahead.
 //!
-//! Invariant: a timestamp is returned to a client only after a *window* that covers it is durable.
-//! After a restart, allocation resumes at the end of the last window, which is above every earlier
-//! timestamp regardless of the clock. TSO time resumes one window length before that point, so
-//! repeated restarts do not make it drift ahead.
+//! Timestamps are allocated from a *window*, a range of physical time that is reserved in the log
+//! in advance.
+//!
+//! Invariant: a timestamp is returned to a client only after its window is durable. After a
+//! restart, allocation resumes at the end of the last window. That point is above every earlier
+//! timestamp, regardless of the clock. If the wall clock is behind, TSO time resumes one window
+//! length before that point, so repeated restarts do not make TSO time drift ahead.
 //!
 //! If demand exceeds the logical range of a millisecond, timestamps run ahead of TSO time by at
 //! most [`TSO_AHEAD_MAX`].
@@ -30,12 +33,13 @@ use crate::Now;
 /// The first physical time in milliseconds that does not fit in a timestamp.
 const PHYSICAL_END: u64 = 1 << (64 - LOGICAL_BITS);
 
-/// The minimum distance that a window extends past the current timestamp. It is short because each
-/// restart skips the rest of the window, pushing timestamps that already run ahead even further.
+/// The minimum distance by which a new window extends past the current timestamp. The minimum
+/// applies when timestamps already run ahead of TSO time. It is kept short, because each restart
+/// skips the rest of the window and so pushes timestamps even further ahead.
 const WINDOW_MIN: Duration = Duration::from_millis(100);
 
-/// The largest forward clock jump that is slewed. A larger jump is applied immediately, since it is
-/// not a small adjustment and slewing would take over ten days.
+/// The largest forward clock jump that is slewed. A larger jump is applied immediately, because
+/// slewing it would take more than ten days.
 const SLEW_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The smallest clock correction that is worth persisting across restarts.
@@ -57,7 +61,8 @@ pub(crate) struct Oracle {
     correction: Option<Correction>,
     /// Whether any timestamps were allocated since the window was last extended.
     in_use: bool,
-    /// The leader's TSO time as estimated by this follower, used if it becomes the leader.
+    /// This follower's estimate of the leader's TSO time. If the follower becomes the leader, its
+    /// TSO time continues from this estimate.
     leader_time: Option<TimeSample>,
 }
 
@@ -69,8 +74,8 @@ struct TimeSample {
     time: Duration,
 }
 
-/// A persisted sample of TSO time while it slews towards a wall clock that was set forward. It lets
-/// slewing continue after a restart.
+/// A sample of TSO time, taken while it slews towards a wall clock that was set forward. The sample
+/// is persisted so that slewing can continue after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Correction {
     /// The TSO time in Unix milliseconds.
@@ -129,9 +134,9 @@ impl Oracle {
         Ok(last)
     }
 
-    /// Returns the end of the next window if it should be persisted now, before requests have to
-    /// wait for it. That is the case once the current window has been used and is half over. An
-    /// idle oracle writes nothing.
+    /// Returns the end of a new window if the window should be extended in advance, so that
+    /// requests need not wait for an fsync. A window is extended once it has been used and half of
+    /// it has elapsed. An idle oracle therefore writes nothing.
     pub(crate) fn next_window(&mut self, now: Now) -> Option<u64> {
         let time_ms = self.advance_time(now);
         let (physical_ms, _) = self.next_in(time_ms);
@@ -140,31 +145,30 @@ impl Oracle {
         (self.in_use && runs_out && end_ms < PHYSICAL_END).then_some(end_ms)
     }
 
-    /// Extends the window. The caller must not release timestamps beyond the previous end until the
-    /// new window is durable.
+    /// Extends the window. The caller must not return timestamps beyond the previous end to clients
+    /// until the new window is durable.
     pub(crate) fn extend(&mut self, window_end_ms: u64) {
         assert!(self.window_end_ms < window_end_ms, "TSO window must not shrink");
         self.window_end_ms = window_end_ms;
         self.in_use = false;
     }
 
-    /// Skips the rest of the window, since it may have been used before the restart or by the
-    /// previous leader. TSO time continues from the previous leader's, if known, regardless of the
-    /// local wall clock.
+    /// Skips the rest of the window, because it may have been used before the restart or by the
+    /// previous leader. If the previous leader's TSO time is known, TSO time continues from there,
+    /// regardless of the local wall clock.
     pub(crate) fn restart(&mut self) {
         (self.physical_ms, self.logical) = (self.physical_ms.max(self.window_end_ms), 0);
         self.time = self.leader_time;
     }
 
-    /// Estimates the leader's TSO time from a window that it persisted. The estimate is accurate to
-    /// about 100 ms.
+    /// Estimates the leader's TSO time from a window that the leader has just persisted. The
+    /// estimate is accurate to about 100 ms.
     pub(crate) fn observe_window(&mut self, now: Now, window_end_ms: u64) {
         let time = Duration::from_millis(window_end_ms).saturating_sub(TSO_WINDOW);
         self.leader_time = Some(TimeSample { monotonic: now.monotonic, time });
     }
 
-    /// Skips all timestamps up to and including `ts`, even if that moves past the end of the
-    /// window.
+    /// Skips all timestamps up to and including `ts`, even if `ts` is beyond the end of the window.
     pub(crate) fn skip_past(&mut self, ts: TimeStamp) {
         if self.last_timestamp() < ts {
             (self.physical_ms, self.logical) = (ts.physical_ms() + 1, 0);
@@ -172,7 +176,8 @@ impl Oracle {
         }
     }
 
-    /// Returns whether resuming allocation after `ts` would leave ample timestamps.
+    /// Returns whether `ts` is in the lower half of the timestamp range, so that plenty of
+    /// timestamps remain if allocation resumes after `ts`.
     pub(crate) fn can_resume_after(&self, ts: TimeStamp) -> bool {
         ts.physical_ms() < PHYSICAL_END / 2
     }
@@ -188,7 +193,7 @@ impl Oracle {
     }
 
     /// Returns whether the TSO is ahead of the wall clock. This happens if the clock was set back,
-    /// or if the last window is so recent that the clock has not passed its end.
+    /// or if a restart skipped to the end of a window that the clock has not reached yet.
     pub(crate) fn is_ahead_of_clock(&self, now: Now) -> bool {
         let clock = Duration::from_millis(now.wall_ms);
         now.wall_ms <= self.physical_ms || clock + CORRECTION_MIN < self.time_at(now)
@@ -206,8 +211,8 @@ impl Oracle {
         millis((last.time + monotonic).saturating_sub(last.monotonic))
     }
 
-    /// Returns a clock correction to persist if TSO time is slewing forwards and the last persisted
-    /// correction no longer predicts it.
+    /// Returns a new clock correction to persist. One is needed if TSO time is behind the wall
+    /// clock and differs from the prediction of `extrapolate` by at least `CORRECTION_MIN`.
     pub(crate) fn next_correction(&mut self, now: Now) -> Option<Correction> {
         let time_ms = self.advance_time(now);
         let found = Correction { time_ms, clock_ms: now.wall_ms };
@@ -226,7 +231,8 @@ impl Oracle {
         self.correction
     }
 
-    /// Returns the physical time to allocate from and the last logical value used in it.
+    /// Returns the physical time to allocate from, and the last logical value already used in that
+    /// millisecond.
     fn next_in(&self, time_ms: u64) -> (u64, u64) {
         if self.physical_ms < time_ms { (time_ms, 0) } else { (self.physical_ms, self.logical) }
     }
@@ -246,7 +252,8 @@ impl Oracle {
     fn time_at(&self, now: Now) -> Duration {
         let clock = Duration::from_millis(now.wall_ms);
         let Some(last) = self.time else {
-            // TSO time had reached at least this point before the restart.
+            // This is the first use since a restart. TSO time had previously reached at least one
+            // window length before `physical_ms`.
             let before = Duration::from_millis(self.physical_ms).saturating_sub(TSO_WINDOW);
             return self.extrapolate(clock).max(before);
         };
@@ -265,7 +272,8 @@ impl Oracle {
         let since = clock.checked_sub(Duration::from_millis(correction.clock_ms));
         match since.map(|passed| Duration::from_millis(correction.time_ms) + passed * 11 / 10) {
             Some(time) if clock <= time + SLEW_MAX => time.min(clock),
-            // The clock has since been set back, or far forward again.
+            // The wall clock has jumped again since the correction, either backwards or far
+            // forwards, so the correction no longer applies.
             _ => clock,
         }
     }
@@ -441,7 +449,7 @@ mod tests {
         oracle.restart();
         let after = physical(&mut oracle, now(0, 2 * HOUR + passed));
         assert!((before..before + 3100).contains(&after), "{before}, {after}");
-        // Slewing would have finished during a long downtime.
+        // After a long downtime, slewing is considered finished and TSO time equals the wall clock.
         oracle.restart();
         assert_eq!(physical(&mut oracle, now(0, 20 * HOUR)), 20 * HOUR);
     }

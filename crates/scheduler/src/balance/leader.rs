@@ -1,10 +1,11 @@
 //! The leader balancer, which transfers leaders from stores with many leaders to stores with few.
-//! It follows the rules of the TinyKV course:
+//! It follows the rules of PingCAP's TinyKV course:
 //!
-//! 1. Any serving store can be a source or a target, except that an offline store can only be a
-//!    source.
-//! 2. The balancer tries to move a leader off the store with the most leaders, then onto the store
-//!    with the fewest, and continues with the next store on each side.
+//! 1. Any store with a recent heartbeat can be a source. A target must also be in state `Up`, and
+//!    must not be busy or full.
+//! 2. The balancer first tries to move a leader off the store with the most leaders, and then onto
+//!    the store with the fewest. It then tries the store with the second most, the store with the
+//!    second fewest, and so on.
 //! 3. A region is eligible only if all of its peers are healthy.
 //! 4. The leader counts must differ by at least twice the tolerance, so the source never ends up
 //!    with fewer leaders than the target.

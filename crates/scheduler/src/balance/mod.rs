@@ -1,7 +1,8 @@
 //! Balancers, which even out region sizes and leader counts across stores.
 //!
-//! A move is made only if it narrows the gap between two stores, and the gap is larger than
-//! rounding and delayed heartbeats could explain. A balanced cluster therefore does not oscillate.
+//! A move is made only if it narrows the load gap between two stores. The gap must also be too
+//! large to be explained by rounding or delayed heartbeats. A balanced cluster therefore does not
+//! oscillate.
 
 mod leader;
 mod region;
@@ -17,7 +18,8 @@ use crate::{
     operator::{Cause, Change, Plan, Priority},
 };
 
-/// The number of regions to sample per store, since some of them may not be movable.
+/// The number of regions to sample per store. Several are sampled because some regions may not be
+/// movable.
 const TRIES: usize = 5;
 
 fn plan(region: &RegionInfo, desc: &'static str, change: Change) -> Plan {
@@ -25,7 +27,7 @@ fn plan(region: &RegionInfo, desc: &'static str, change: Change) -> Plan {
     Plan { region: region.region.id, desc, cause, priority, change }
 }
 
-/// Randomly samples up to [`TRIES`] regions in which `store` has the given role.
+/// Randomly samples up to [`SAMPLE_SIZE`] regions in which `store` has the given role.
 fn sample_regions(
     view: &ClusterView<'_>,
     store: StoreId,

@@ -1,15 +1,15 @@
 //! The region balancer, which moves peers from heavily loaded stores to lightly loaded ones. It
-//! follows the rules of the TinyKV course:
+//! follows the rules of PingCAP's TinyKV course:
 //!
 //! 1. Only stores that are in state `Up` and not down are considered. At least two are required.
 //! 2. Source stores are tried in descending order of total region size.
 //! 3. On the source, pending peers are tried first, then followers, then leaders.
 //! 4. The region must be fully replicated, and all peers other than the one being moved must be
 //!    healthy.
-//! 5. The target is the least loaded store that has no peer of the region and does not reduce its
-//!    isolation.
-//! 6. The stores must differ by more than twice the region's size. The source then remains larger
-//!    than the target, so the peer is never moved back.
+//! 5. The target is the least loaded store that has no peer of the region and does not reduce the
+//!    region's isolation.
+//! 6. The loads of the two stores must differ by more than twice the region's size. The source is
+//!    then still more loaded than the target after the move, so the peer is never moved back.
 
 use std::cmp::Reverse;
 
@@ -36,8 +36,8 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
     sources.sort_by_key(|&store| Reverse(weight(store)));
     let lightest = weight(*view.targets().first()?);
     for source in sources {
-        // The gap is too small to move even the smallest region, and the remaining sources are
-        // smaller still.
+        // This source's load is too close to the minimum to justify moving even the smallest
+        // region. The remaining sources are even less loaded, so stop here.
         if weight(source) - lightest <= min_difference(limits::REGION_WEIGHT_MIN.cast_signed()) {
             return None;
         }
@@ -57,8 +57,8 @@ pub(crate) fn balance(view: &ClusterView<'_>, rng: &mut Rng) -> Option<Plan> {
     None
 }
 
-/// Returns the difference in store weights that must be exceeded to move a region of the given
-/// weight.
+/// Returns the threshold for moving a region of the given weight. The source store's weight must
+/// exceed the target store's weight by more than this threshold.
 fn min_difference(weight: i64) -> i64 {
     if mutant!("balance_without_tolerance") { 0 } else { 2 * weight }
 }
@@ -75,8 +75,8 @@ fn target(view: &ClusterView<'_>, region: &RegionInfo, source: StoreId) -> Optio
     may_move.then_some(target)
 }
 
-/// Returns whether the leader's store, which would send the new peer's snapshot, is at its snapshot
-/// limit.
+/// Returns whether the leader's store is already sending `max_snapshot_count` snapshots. That store
+/// would also have to send a snapshot to the new peer.
 fn is_leader_at_snapshot_limit(view: &ClusterView<'_>, region: &RegionInfo) -> bool {
     let Some(leader) = region.leader else { return true };
     let stats = view.health.store(leader.store_id).and_then(|known| known.stats.as_ref());

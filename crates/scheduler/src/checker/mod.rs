@@ -8,15 +8,16 @@ use crate::{
     operator::{Cause, Plan, Priority},
 };
 
-/// Returns a repair plan for the region, if it needs one. Regions that cannot be scheduled, for
-/// example for lack of a quorum, are skipped.
+/// Returns a repair plan if the region needs repair. Returns `None` for a region that cannot be
+/// scheduled, for example because it has no quorum.
 pub(crate) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<Plan> {
     if view.is_schedulable(region) { check_schedulable(view, region) } else { None }
 }
 
 /// Like [`check`], for a region that is already known to be schedulable.
 pub(crate) fn check_schedulable(view: &ClusterView<'_>, region: &RegionInfo) -> Option<Plan> {
-    // Restoring write availability takes priority over repairing replicas.
+    // Move the leader off a full store first, because restoring write availability is more urgent
+    // than repairing replicas.
     let found = leader::check(view, region).or_else(|| replica::check(view, region));
     let (desc, change) = found?;
     let (cause, priority) = (Cause::Replica, Priority::High);

@@ -1,13 +1,13 @@
 //! The replica checker, which keeps each region at its configured number of healthy replicas.
 //!
-//! Each check plans at most one change, and the next check sees its result. The rules are applied
-//! in this order:
+//! Each check plans at most one change, and the next check sees the result of that change. The
+//! rules are applied in this order:
 //!
-//! 1. If the region was left in a joint configuration, leave it.
-//! 2. If there are too many voters, remove the worst one.
+//! 1. If the region is still in a joint configuration, leave the joint configuration.
+//! 2. If there are too many voters, remove the least useful one.
 //! 3. Remove any leftover learner that is not needed as a future voter.
-//! 4. If there are too few voters, promote a leftover learner once it has caught up. Without one,
-//!    add a peer on the least loaded of the best isolated stores.
+//! 4. If there are too few voters, promote a leftover learner once it has caught up. If there is no
+//!    such learner, add a peer on the least loaded of the best isolated stores.
 //! 5. Replace a voter on a down or offline store with a leftover learner or a new peer.
 //! 6. Move voters apart if they needlessly share a failure domain, such as a host.
 
@@ -38,7 +38,7 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
     }
 
     let good = voters.iter().filter(|voter| !is_bad(voter)).count();
-    // Select the learners to promote, with those that have caught up first.
+    // Select the learners to keep for promotion, preferring learners that have caught up.
     let mut candidates: Vec<&Peer> = learners
         .iter()
         .copied()
@@ -63,7 +63,8 @@ pub(super) fn check(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'st
         return Some(("make-up-replica", Change::Add { store }));
     }
 
-    // Replace lost voters before offline ones, which still count towards the quorum.
+    // Replace lost voters first. A voter on an offline store is less urgent, because it still
+    // counts towards the quorum.
     let bad = voters.iter().filter(|voter| is_bad(voter));
     let Some(bad) = bad.max_by_key(|voter| health.is_lost(region, voter)) else {
         return move_apart(view, region);
@@ -87,9 +88,9 @@ fn move_apart(view: &ClusterView<'_>, region: &RegionInfo) -> Option<(&'static s
     Some(("move-to-better-location", Change::Replace { from, to }))
 }
 
-/// Returns the store of the best voter to remove, considering only removals that leave a healthy
-/// quorum. In order, it prefers a voter that is lost, on an offline store, on a disconnected store,
-/// lagging, poorly isolated, or on the most loaded store.
+/// Selects the voter to remove and returns its store. Only removals that leave a healthy quorum are
+/// considered. In order of preference, the selected voter is lost, on an offline store, on a
+/// disconnected store, lagging, poorly isolated, or on the most loaded store.
 fn worst(view: &ClusterView<'_>, region: &RegionInfo, voters: &[&Peer]) -> Option<StoreId> {
     let health = &view.health;
     let rank = |peer: &Peer| {

@@ -2,8 +2,8 @@
 //! definitions.
 //!
 //! A peer is *healthy* if it currently counts towards a quorum, and *lost* if it is not expected to
-//! come back. It can also be neither. A store that has been disconnected for a minute cannot be
-//! relied on, but does not yet justify re-replicating its data.
+//! come back. A peer can also be neither. For example, a peer whose store has been disconnected for
+//! a minute cannot be relied on, but it is too early to replace that peer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,11 +20,11 @@ use crate::ScheduleConfig;
 pub(crate) enum Liveness {
     /// The store sent a heartbeat recently.
     Serving,
-    /// The store has missed heartbeats, closed its stream, or not sent a heartbeat yet. It receives
-    /// no new peers or leaders, but its peers are not replaced.
+    /// The store has missed heartbeats, closed its region heartbeat stream, or not sent a heartbeat
+    /// yet. It receives no new peers or leaders, but its existing peers are not replaced.
     Disconnected,
     /// The store has sent no heartbeat for `max_store_down_time`. Its peers are replaced, although
-    /// it may still come back.
+    /// the store may still come back.
     Down,
 }
 
@@ -33,8 +33,8 @@ pub(crate) enum Liveness {
 pub(crate) struct Health<'a> {
     pub(super) stores: &'a BTreeMap<StoreId, KnownStore>,
     pub(super) purged: &'a BTreeSet<StoreId>,
-    /// When this scheduler started. Liveness timeouts of unregistered stores are measured from
-    /// here.
+    /// When this scheduler started. Liveness timeouts of unregistered stores are measured from this
+    /// time.
     pub(super) started_at: Duration,
     pub(super) config: &'a ScheduleConfig,
     pub(super) now: Duration,
@@ -54,8 +54,8 @@ impl<'a> Health<'a> {
         self.store(id).map(|known| known.store.state)
     }
 
-    /// Returns the time since the store's last heartbeat or, if it has sent none, since it
-    /// registered or the scheduler started.
+    /// Returns the time since the store's last heartbeat. Before the first heartbeat, returns the
+    /// time since the store registered or the scheduler started.
     fn time_since_seen(&self, store: Option<&KnownStore>) -> Duration {
         let last_seen = match store {
             Some(known) => known.last_seen.unwrap_or(self.now),
@@ -72,7 +72,7 @@ impl<'a> Health<'a> {
     /// Returns the store's liveness. A store that has not sent its first heartbeat is disconnected,
     /// not down, until `max_store_down_time` has passed.
     pub(crate) fn liveness(&self, id: StoreId) -> Liveness {
-        // This runs several times per region check, so look the store up only once.
+        // This function runs several times per region check, so look the store up only once.
         let store = self.store(id);
         let elapsed = self.time_since_seen(store);
         let has_stats = store.is_some_and(|known| known.stats.is_some());
@@ -87,8 +87,9 @@ impl<'a> Health<'a> {
         }
     }
 
-    /// Returns whether the store's disk is so full that its leaders reject writes. A capacity below
-    /// the reserved space is treated as unknown.
+    /// Returns whether the store's disk is so full that its leaders reject writes. Returns false if
+    /// the reported capacity is below `DISK_RESERVE_BYTES`, because the real capacity is then
+    /// considered unknown.
     pub(crate) fn is_full(&self, id: StoreId) -> bool {
         let reserve = limits::DISK_RESERVE_BYTES;
         let stats = self.store(id).and_then(|known| known.stats.as_ref());
@@ -111,9 +112,9 @@ impl<'a> Health<'a> {
             && !region.down_peers.iter().any(|(down, _)| down.id == peer.id)
     }
 
-    /// Returns whether a peer is not expected to come back. This includes peers on unregistered
-    /// stores, because a scheduler restored from an old backup may never see a store that has since
-    /// failed.
+    /// Returns whether a peer is not expected to come back. A peer on an unregistered store is also
+    /// lost after `max_store_down_time`. This matters for a scheduler that was restored from an old
+    /// backup: a store that is missing from the backup may have failed and will never register.
     pub(crate) fn is_lost(&self, region: &RegionInfo, peer: &Peer) -> bool {
         match self.state(peer.store_id) {
             Some(StoreState::Tombstone) => true,

@@ -11,23 +11,24 @@ use types::{Peer, PeerRole, StoreId};
 use super::{ClusterView, Health, RegionInfo, Store};
 use crate::{ScheduleConfig, Scheduler};
 
-/// A store's isolation score: for each level, the number of other replicas that are in a different
-/// failure domain. Levels are ordered from largest to smallest. Higher is better.
+/// A store's isolation score for one region. For each failure domain level, the score holds the
+/// number of the region's other replicas that are in a different domain. Levels are ordered from
+/// largest to smallest. A higher score is better.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Isolation(Vec<usize>);
 
 /// The relative location of two stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Relation {
-    /// The stores are in different failure domains from this level down.
+    /// The stores are in different failure domains at this level and at all smaller levels.
     ApartFrom(usize),
     /// The stores may share a failure domain at every level.
     Together,
 }
 
 impl ScheduleConfig {
-    /// Returns the number of failure domain levels: one per location label, or just the host if
-    /// there are no labels.
+    /// Returns the number of failure domain levels, which is the number of location labels. Without
+    /// labels, the host is the only level.
     fn levels(&self) -> usize {
         self.location_labels.len().max(1)
     }
@@ -88,8 +89,8 @@ fn host(address: &str) -> &str {
 }
 
 impl Scheduler {
-    /// Returns whether the region would lose its quorum if a single host failed. With location
-    /// labels, this refers to the smallest configured failure domain.
+    /// Returns whether the region would lose its quorum if a single host failed. If location labels
+    /// are configured, the smallest labelled failure domain takes the place of the host.
     pub fn has_single_point_of_failure(&self, region: &RegionInfo) -> bool {
         let (health, config) = (self.health(), self.schedule_config());
         let voters = region.region.peers.iter().filter(|peer| peer.role != PeerRole::Learner);
@@ -115,7 +116,8 @@ impl Health<'_> {
 }
 
 impl ClusterView<'_> {
-    /// Returns how well `store` is isolated from the region's peers, ignoring the peer on `except`.
+    /// Returns how well `store` is isolated from the region's peers, ignoring the peer on store
+    /// `except`.
     pub(crate) fn isolation(
         &self,
         region: &RegionInfo,
@@ -135,7 +137,7 @@ impl ClusterView<'_> {
         Isolation(apart)
     }
 
-    /// Returns whether placing a peer on `store`, in place of the one on `except`, would violate
+    /// Returns whether moving the region's peer from store `except` to `store` would violate
     /// `isolation_level`.
     pub(crate) fn violates_isolation_level(
         &self,
@@ -158,7 +160,8 @@ impl ClusterView<'_> {
         let others = region.region.peers.len() - 1;
         let stores = region.region.peers.iter().map(|peer| peer.store_id);
         let placed = stores.map(|store| (self.isolation(region, store, store), store));
-        // Usually all peers are in different zones, which leaves no candidates to evaluate.
+        // Consider only peers that share their largest failure domain, such as a zone, with another
+        // peer. Usually there are none.
         let mut close: Vec<_> = placed.filter(|(isolation, _)| isolation.0[0] < others).collect();
         // Among equally isolated peers, prefer moving a follower over the leader.
         close.sort_by_cached_key(|(isolation, store)| {

@@ -1,9 +1,9 @@
 //! The scheduler's metadata about stores, regions and cluster settings, and the validation of
-//! updates to it.
+//! updates to this metadata.
 //!
 //! Each store reports its own metadata, and each region is reported by its leader. Heartbeats can
-//! be reordered, so a region heartbeat is accepted only if its epoch is not older than that of the
-//! cached regions in the same key range.
+//! be reordered. A region heartbeat is therefore rejected if a cached region in the same key range
+//! has a newer epoch.
 //!
 //! This file only validates. Accepted updates become records, which `scheduler.rs` applies to the
 //! state. Scheduling decisions are made in `checker/` and `balance/`, based on a [`ClusterView`].
@@ -51,9 +51,9 @@ impl Default for ClusterConfig {
 pub(crate) struct Cluster {
     /// Whether the first store has bootstrapped the cluster.
     pub(crate) bootstrapped: bool,
-    /// Whether a store has requested API mode v1 and is about to join. This is not persisted,
-    /// because older binaries could not decode such a record and the store's mode is checked again
-    /// when it joins.
+    /// Whether a store has requested API mode v1 and is about to join. This flag is not persisted,
+    /// because older binaries could not decode a record for it. Losing the flag is harmless,
+    /// because the store's API mode is checked again when the store joins.
     pub(crate) is_v1_reserved: bool,
     /// The cluster's feature level, which determines the formats that nodes may write.
     pub(crate) level: FeatureLevel,
@@ -61,15 +61,16 @@ pub(crate) struct Cluster {
     /// The key mode (raw or transactional) pinned by the first write.
     pub(crate) key_mode: Option<KeyMode>,
     pub(crate) stores: BTreeMap<StoreId, KnownStore>,
-    /// The ids of purged tombstone stores, kept so that they are never accepted again.
+    /// The IDs of purged tombstone stores. They are kept so that no store can register with them
+    /// again.
     pub(crate) purged: BTreeSet<StoreId>,
     pub(crate) regions: RegionTree,
     /// The time of the first tick after startup. Not persisted.
     pub(crate) started_at: Option<Duration>,
 }
 
-/// A registered store's metadata and heartbeat state. Its region counts are kept in the region
-/// tree.
+/// A registered store's metadata and heartbeat state. The store's region counts are kept in the
+/// region tree.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownStore {
     pub(crate) store: Store,
@@ -78,15 +79,15 @@ pub(crate) struct KnownStore {
     /// The last resolved timestamp that the store reported since the scheduler started, or zero if
     /// none.
     pub(crate) resolved_ts: TimeStamp,
-    /// The time from which liveness timeouts are measured: the last heartbeat, or when this
-    /// scheduler first saw the store.
+    /// The time from which liveness timeouts are measured. This is the time of the last heartbeat
+    /// or, before the first heartbeat, the time when this scheduler first saw the store.
     pub(crate) last_seen: Option<Duration>,
     /// The highest supported feature level that the store reported since the scheduler started.
     pub(crate) supported_level: FeatureLevel,
-    /// The latest incarnation of the store's data directory, or `None` if it has never reported
-    /// one.
+    /// The latest incarnation of the store's data directory, or `None` if the store has never
+    /// reported an incarnation.
     pub(crate) incarnation: Option<Incarnation>,
-    /// Whether the store's stream has closed since its last heartbeat (see
+    /// Whether the store's region heartbeat stream has closed since the last store heartbeat (see
     /// [`Scheduler::store_stream_closed`](crate::Scheduler::store_stream_closed)).
     pub(crate) is_stream_closed: bool,
 }
@@ -171,8 +172,9 @@ impl Cluster {
         }
     }
 
-    /// Validates a store registration and returns the stores to update: `store` itself, and any
-    /// store that it displaces from its address. Returns no stores if nothing changes.
+    /// Validates a store registration and returns the stores to update. These are `store` itself
+    /// and any other store that was registered at the same address and must change state. Returns
+    /// no stores if nothing changes.
     pub(crate) fn check_put_store(
         &self,
         store: Store,
@@ -189,25 +191,27 @@ impl Cluster {
         let others =
             self.stores.values().map(|known| &known.store).filter(|other| other.id != store.id);
         for other in others.filter(|other| other.state != StoreState::Tombstone) {
-            // Stores may swap addresses, so the previous holder may come back elsewhere, even if it
-            // has no regions.
+            // Two stores may be swapping addresses. If a known store has moved to this address, the
+            // previous holder may come back at another address. Leave the previous holder
+            // unchanged, even if it has no regions.
             let has_moved = known.is_some_and(|known| known.address != store.address);
             if other.address != store.address || (has_moved && claim == AddressClaim::Verified) {
                 continue;
             }
-            // A machine that lost its disk comes back with a new store id.
+            // The other store has the same address. This happens when a machine loses its disk and
+            // comes back with a new store ID.
             let has_no_regions = self.regions.of_store(other.id).regions == 0;
             let is_empty = has_no_regions && health.is_heartbeat_overdue(other.id);
             is_disk_restored |=
                 claim == AddressClaim::Verified && has_no_regions && store.id < other.id;
             let state = match claim {
-                // The old store has no data to lose.
+                // The previous holder has no data to lose, so remove it immediately.
                 _ if is_empty => StoreState::Tombstone,
-                // An existing store at a new address does not imply that the old one is lost. It
-                // may come back elsewhere.
+                // The registering store is already known, so its disk is not a replacement for the
+                // previous holder's. The previous holder may come back at another address.
                 AddressClaim::Verified if known.is_some() => continue,
-                // The old store's disk is gone, so move its replicas without waiting for it to be
-                // declared down.
+                // The previous holder's disk was replaced. Move its replicas now instead of waiting
+                // until it is declared down.
                 AddressClaim::Verified => StoreState::Offline,
                 AddressClaim::Unverified => {
                     return Err(Error::AddressTaken { address: store.address, owner: other.id });
@@ -217,10 +221,12 @@ impl Cluster {
                 changed.push(Store { state, ..other.clone() });
             }
         }
-        // A restarting store always reports itself as up, so keep the recorded state in case it is
-        // being decommissioned. The exception is a store that was displaced by a newer, still empty
-        // store at the same address. That means the machine was started without its disk and now
-        // has it back.
+        // A restarting store always reports itself as up. Keep the recorded state instead, because
+        // the store may be in the process of being decommissioned.
+        //
+        // There is one exception. If a machine was started without its disk, a newer, empty store
+        // took over the address and this store was marked offline. The disk is now back, so this
+        // store returns to the state that it reports.
         let state = match known {
             Some(known) if !is_disk_restored => known.state,
             _ => store.state,
@@ -263,7 +269,7 @@ impl Cluster {
             region: region.id,
             epoch: region.epoch,
             known_region: known.id,
-            known: known.epoch,
+            known_epoch: known.epoch,
         };
         let (known, reported_at) = self.regions.get_with_time(region.id).unzip();
         if let Some(known) = known
@@ -272,7 +278,7 @@ impl Cluster {
         {
             return Err(stale(&known.region));
         }
-        // The epoch is unchanged, but the heartbeat is from a leader of an earlier term.
+        // Reject a heartbeat that has the same epoch but comes from the leader of an earlier term.
         if let Some(known) = known
             && region.epoch == known.region.epoch
             && (1..known.term).contains(&report.term)
@@ -318,12 +324,13 @@ pub(crate) fn is_behind(epoch: RegionEpoch, known: RegionEpoch) -> bool {
     epoch.version < known.version || epoch.conf_ver < known.conf_ver
 }
 
-/// Returns whether an overlapping region with epoch `other` has since taken over this region's
-/// keys.
+/// Returns whether a region with `epoch` has lost its keys to an overlapping region with epoch
+/// `other`.
 ///
-/// Keys move between regions only through splits and merges, which raise the version above that of
-/// all regions involved. `conf_ver` only breaks ties, because it is meaningful only within one
-/// region. A merge target may have a lower `conf_ver` than its source and must still be accepted.
+/// Keys move between regions only through splits and merges. Both raise the version above the
+/// versions of all regions involved. `conf_ver` only breaks ties, because it is meaningful only
+/// within one region. For example, a merge target may have a lower `conf_ver` than the merge
+/// source, and must still be accepted.
 fn is_superseded(epoch: RegionEpoch, other: RegionEpoch) -> bool {
     (epoch.version, epoch.conf_ver) < (other.version, other.conf_ver)
 }

@@ -1,4 +1,4 @@
-//! A multiset of region ids with constant-time insertion, removal and random sampling.
+//! A multiset of region IDs with constant-time insertion, removal and random sampling.
 
 use std::collections::HashMap;
 
@@ -6,12 +6,12 @@ use types::RegionId;
 
 use super::region_tree::Change;
 
-/// An unordered multiset of region ids. Ids are reference-counted, because a heartbeat may list the
+/// An unordered multiset of region IDs. IDs are reference-counted, because a heartbeat may list the
 /// same peer twice.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RegionMultiset {
     list: Vec<RegionId>,
-    /// Maps each id to its index in `list` and its reference count.
+    /// Maps each ID to its index in `list` and its reference count.
     positions: HashMap<RegionId, (usize, usize)>,
 }
 

@@ -1,9 +1,9 @@
-//! The region cache, indexed by key, region id and store.
+//! The region cache, indexed by key, region ID and store.
 //!
-//! Invariant: cached regions never overlap. Inserting a region evicts every region that it
-//! overlaps. Any remaining part of an evicted range is a gap until a heartbeat covers it.
-//! Short-lived gaps are normal, because the regions of a split or merge are reported by different
-//! stores in any order.
+//! Invariant: cached regions never overlap. Inserting a region evicts all overlapping regions. If
+//! the new region covers only part of an evicted range, the rest is a gap until another heartbeat
+//! covers it. Short-lived gaps are normal, because the regions of a split or merge are reported by
+//! different stores in any order.
 //!
 //! The tree does not validate its input. Stale heartbeats are rejected in `cluster/mod.rs`.
 
@@ -98,7 +98,7 @@ pub(crate) enum StoreRole {
     Pending,
 }
 
-/// The cached regions, indexed by start key, region id and store.
+/// The cached regions, indexed by start key, region ID and store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegionTree {
     by_start: BTreeMap<Bytes, CachedRegion>,
@@ -111,8 +111,8 @@ pub(crate) struct RegionTree {
 #[derive(Clone, Debug)]
 struct CachedRegion {
     info: Arc<RegionInfo>,
-    /// The time of the last heartbeat, or `None` if the region has not sent one since it was loaded
-    /// from the log or a split report.
+    /// The time of the last heartbeat. `None` if the region was loaded from the log or a split
+    /// report and has not sent a heartbeat since.
     reported_at: Option<Duration>,
 }
 
@@ -130,12 +130,12 @@ struct StoreIndex {
 }
 
 impl RegionTree {
-    /// Returns the region with the given id.
+    /// Returns the region with the given ID.
     pub(crate) fn get(&self, id: RegionId) -> Option<&Arc<RegionInfo>> {
         self.cached(id).map(|cached| &cached.info)
     }
 
-    /// Returns the region with the given id and the time of its last heartbeat.
+    /// Returns the region with the given ID and the time of its last heartbeat.
     pub(crate) fn get_with_time(
         &self,
         id: RegionId,
@@ -169,7 +169,7 @@ impl RegionTree {
         (cached.info.region.range.end == start).then_some(&cached.info)
     }
 
-    /// Returns the regions that overlap `range` in key order. The first one may start before the
+    /// Returns the regions that overlap `range` in key order. The first region may start before the
     /// range. `range` must not be empty.
     pub(crate) fn overlapping(&self, range: &KeyRange) -> impl Iterator<Item = &Arc<RegionInfo>> {
         let start = match self.find(&range.start) {
@@ -248,9 +248,8 @@ impl RegionTree {
         }
     }
 
-    /// Inserts a region, replacing its previous version and all regions that it overlaps.
-    /// `reported_at` is the time of the heartbeat, or `None` if the region does not come from a
-    /// heartbeat.
+    /// Inserts a region, replacing its previous version and all overlapping regions. `reported_at`
+    /// is the time of the heartbeat, or `None` if the region does not come from a heartbeat.
     pub(crate) fn put(&mut self, info: RegionInfo, reported_at: Option<Duration>) {
         let range = &info.region.range;
         assert!(!range.is_empty(), "region key range must not be empty");
@@ -277,7 +276,7 @@ impl RegionTree {
     }
 
     /// Returns whether the region's metadata, leader and pending peers are unchanged, so that only
-    /// the sizes need updating. This is true of most heartbeats.
+    /// the statistics need updating. Most heartbeats are of this kind.
     fn is_stats_only_update(&self, info: &RegionInfo) -> bool {
         self.cached(info.region.id).is_some_and(|CachedRegion { info: cached, .. }| {
             cached.region == info.region
@@ -306,7 +305,8 @@ impl RegionTree {
         cached.reported_at = Some(now);
     }
 
-    /// Sets the time of all heartbeats received before the first tick to `now`.
+    /// Sets the heartbeat time to `now` for all regions that sent a heartbeat before the first
+    /// tick. Until that tick, the scheduler does not know the current time.
     pub(crate) fn init_heartbeat_times(&mut self, now: Duration) {
         for cached in self.by_start.values_mut() {
             cached.reported_at = cached.reported_at.map(|_| now);
@@ -322,8 +322,8 @@ impl RegionTree {
 
     /// Adds a region to, or subtracts it from, the aggregates of its stores.
     fn count(&mut self, cached: &CachedRegion, change: Change) {
-        // A store's entry is dropped when its counts reach zero, so add the counts first and
-        // subtract them last.
+        // A store's entry is dropped when its region counts reach zero. When adding, update the
+        // region counts before the sizes. When removing, update them after the sizes.
         if change == Change::Add {
             self.count_roles(&cached.info, change);
         }
@@ -403,8 +403,9 @@ pub(super) enum Change {
 }
 
 impl Change {
-    /// Adds `amount` to `sum` or subtracts it. Sizes come from stores unchecked, so this wraps on
-    /// overflow, which keeps subtraction the inverse of addition.
+    /// Adds `amount` to `sum`, or subtracts `amount` from `sum`. Stores report unvalidated sizes,
+    /// so the sum may overflow. Wrapping arithmetic ensures that a subtraction still undoes the
+    /// matching addition.
     fn apply(self, sum: u64, amount: u64) -> u64 {
         match self {
             Change::Add => sum.wrapping_add(amount),
@@ -489,7 +490,8 @@ mod tests {
         assert!(tree.get(RegionId(2)).is_none());
     }
 
-    /// Compares the tree with a linearly searched list.
+    /// Applies random inserts to the tree and to a linearly searched list, and compares the
+    /// results.
     #[test]
     fn random_inserts_match_reference_model() {
         let mut rng = Rng::new(42);

@@ -13,7 +13,7 @@ pub enum StoreState {
     Up,
     /// The store is being decommissioned, and its peers are being moved to other stores.
     Offline,
-    /// The store has been permanently removed. Its id is never reused.
+    /// The store has been permanently removed. Its ID is never reused.
     Tombstone,
 }
 
@@ -47,7 +47,7 @@ impl StoreState {
 /// The metadata that a store registers. The fields mirror `metapb::Store`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Store {
-    /// The store id.
+    /// The store ID.
     pub id: StoreId,
     /// The `host:port` address that clients connect to.
     pub address: String,
@@ -117,7 +117,7 @@ impl Store {
 /// The statistics in a store heartbeat. They are not persisted, since every heartbeat repeats them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
-    /// The id of the reporting store.
+    /// The ID of the reporting store.
     pub store_id: StoreId,
     /// The disk capacity in bytes.
     pub capacity: u64,
@@ -152,15 +152,15 @@ pub struct StoreStats {
 pub struct StoreInfo {
     /// The metadata that the store registered.
     pub store: Store,
-    /// The statistics from the last heartbeat, or `None` if there has been none since the scheduler
-    /// started.
+    /// The statistics from the last heartbeat, or `None` if the store has sent no heartbeat since
+    /// the scheduler started.
     pub stats: Option<StoreStats>,
     /// When the last heartbeat arrived. `wall_ms` is in TSO time, not wall-clock time.
     pub last_heartbeat: Option<Now>,
-    /// The timestamp up to which the store has seen all commits in its regions, or zero if it has
-    /// not reported one.
+    /// The store's resolved timestamp, or zero if it has not reported one. The store has seen all
+    /// commits in its regions up to this timestamp.
     pub resolved_ts: TimeStamp,
-    /// Whether the store's region heartbeat stream has closed since its last heartbeat.
+    /// Whether the store's region heartbeat stream has closed since the last store heartbeat.
     pub is_stream_closed: bool,
     /// The store's region counts and sizes, aggregated from region heartbeats.
     pub regions: StoreRegions,

@@ -5,7 +5,7 @@
 //! It returns a [`Plan`](crate::operator::Plan) and changes nothing.
 //!
 //! Running operators are counted as if they had finished, so a new peer adds to its store's load as
-//! soon as the operator starts. Otherwise, every decision would pick the same empty store.
+//! soon as the operator starts. Without this rule, every decision would pick the same empty store.
 
 use std::{cell::OnceCell, collections::BTreeMap, time::Duration};
 
@@ -98,7 +98,7 @@ impl<'a> ClusterView<'a> {
         })
     }
 
-    /// Returns the ids of all non-tombstone stores in ascending order.
+    /// Returns the IDs of all non-tombstone stores in ascending order.
     pub(crate) fn stores(&self) -> impl Iterator<Item = StoreId> {
         self.loads.keys().copied()
     }
@@ -108,9 +108,9 @@ impl<'a> ClusterView<'a> {
         !mutant!("several_operators_for_a_region") && self.operators.get(region).is_some()
     }
 
-    /// Returns whether a region can be scheduled. It needs a live leader that sent a recent
-    /// heartbeat, and a healthy quorum. It must have no peer on an unregistered store that may
-    /// still register.
+    /// Returns whether a region can be scheduled. The region needs a healthy quorum, and a live
+    /// leader that sent a recent heartbeat. If a peer is on an unregistered store, the region is
+    /// not scheduled until that store registers or the peer is considered lost.
     pub(crate) fn is_schedulable(&self, region: &RegionInfo) -> bool {
         self.is_schedulable_since(region, self.regions.reported_at(region.region.id))
     }
@@ -134,9 +134,9 @@ impl<'a> ClusterView<'a> {
                 .has_majority(region, peers.iter().filter(|peer| peer.role != PeerRole::Learner))
     }
 
-    /// Returns whether the region is stable enough to move its peer on `leaving`. It must have
-    /// exactly `max_replicas` peers, all of them healthy voters. The peer on `leaving` may be
-    /// pending.
+    /// Returns whether the region is stable enough to move its peer off store `source`. The region
+    /// must have exactly `max_replicas` peers, and all of them must be healthy voters. As an
+    /// exception, the peer on `source` may be pending.
     pub(crate) fn is_settled(&self, region: &RegionInfo, leaving: StoreId) -> bool {
         let peers = &region.region.peers;
         peers.len() == self.max_replicas

@@ -1,19 +1,22 @@
 //! A member's disk writes, issued as one [`Task`] at a time.
 //!
 //! The shell reports when a task is durable. Meanwhile, the member keeps processing requests and
-//! messages, and their writes accumulate for the next task. This gives group commit: all
+//! messages, and their writes accumulate for the next task. The result is group commit: all
 //! accumulated records become one log entry, and one fsync covers every waiting request.
 //!
 //! # Checkpoints
 //!
-//! A checkpoint replaces the log with a snapshot. It is taken when the log has grown too large, or
-//! when another member needs entries that have been compacted. The leader's state includes
-//! uncommitted records, so it is copied just after its last record is proposed, and written only
-//! once that entry is applied. If the leader is deposed before then, the copy is discarded.
+//! A checkpoint replaces the log with a snapshot. A checkpoint is taken when the log has grown too
+//! large, or when another member needs entries that have been compacted.
 //!
-//! That entry may never commit, if the quorum depends on the very member that is waiting for the
-//! snapshot. The leader then steps down and reloads from disk. Until it serves again, its state
-//! contains only committed records and can be snapshotted immediately.
+//! The leader's state includes uncommitted records, which must not end up in a snapshot. The leader
+//! therefore copies its state just after proposing its last record, and writes the copy only once
+//! the entry with that record is committed and applied. If the leader is deposed before then, the
+//! copy is discarded.
+//!
+//! That entry can never commit if the quorum needs the member that is waiting for the snapshot. In
+//! that case the leader steps down and reloads from disk. Until it serves again, its state contains
+//! only committed records and can be snapshotted immediately.
 
 use raft::{Entry, Message, Ready, Snapshot, SnapshotMeta};
 use types::{
@@ -89,7 +92,7 @@ impl Task {
     }
 }
 
-/// Raft `Ready`s that are not yet persisted, and the messages to send once they are.
+/// Raft `Ready`s that are not yet persisted, and the messages to send once they are persisted.
 #[derive(Debug, Default)]
 pub(super) struct Unpersisted {
     /// The number of the last `Ready`.
@@ -117,8 +120,8 @@ pub(super) struct Installed {
 pub(super) enum InFlight {
     /// A write of pending `Ready`s.
     Readies(Unpersisted),
-    /// A checkpoint at `meta`. If `converts_to_group` is set, it converts a standalone member to a
-    /// group member.
+    /// A write of the checkpoint described by `meta`. If `converts_to_group` is set, the write also
+    /// converts a standalone member to a group member.
     Checkpoint { meta: SnapshotMeta, converts_to_group: bool },
 }
 
@@ -142,7 +145,8 @@ pub(super) struct Checkpoint {
     /// The snapshot's Raft metadata. Set once the entry at `index` is applied.
     meta: Option<SnapshotMeta>,
     reasons: CheckpointReasons,
-    /// The commit index at the last check, and the number of ticks for which it has not advanced.
+    /// Tracks stalls, as the commit index at the last tick and the number of ticks for which that
+    /// index has not advanced.
     stall: (u64, u32),
 }
 
@@ -187,8 +191,8 @@ impl Replicated {
         Ok(Some(task))
     }
 
-    /// Returns whether [`next_task`](Replicated::next_task) might return a task. If not, the shell
-    /// need not call it.
+    /// Returns whether [`next_task`](Replicated::next_task) might return a task. If this returns
+    /// false, the shell need not call `next_task`.
     pub fn has_task(&self) -> bool {
         let is_reached =
             self.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.meta.is_some());
@@ -227,7 +231,8 @@ impl Replicated {
         self.checkpoint_reasons.log_is_long = true;
     }
 
-    /// Queues a `Ready` for persistence, along with the messages that must wait for it.
+    /// Queues a `Ready` for persistence, along with the messages that must not be sent until the
+    /// `Ready` is durable.
     pub(super) fn queue(&mut self, ready: Ready) -> Result<()> {
         let Ready { number, hard_state, entries, snapshot, must_sync, .. } = ready;
         let installed = snapshot.map(|snapshot| self.install(snapshot)).transpose()?;
@@ -252,7 +257,7 @@ impl Replicated {
     }
 
     /// Marks the queued `Ready`s as persisted if they need no disk write and no task is in flight.
-    /// Returns whether it did.
+    /// Returns whether any were marked.
     pub(super) fn confirm_without_disk(&mut self) -> bool {
         if self.in_flight.is_some() || self.needs_reload {
             return false;
@@ -269,8 +274,8 @@ impl Replicated {
         self.messages.extend(unpersisted.messages);
     }
 
-    /// Proposes the accumulated records as one entry. A standalone member writes them to disk as a
-    /// batch and proposes an empty entry, since there are no followers to read it.
+    /// Proposes the accumulated records as one entry. A standalone member has no followers to
+    /// replicate to, so it writes the records to disk as a batch and proposes an empty entry.
     pub(super) fn propose(&mut self) {
         // Raft rejects proposals during a leader transfer. Keep the batch, because the transfer may
         // be aborted.
@@ -315,8 +320,9 @@ impl Replicated {
         });
     }
 
-    /// Called on every leader tick. Steps down if a member is waiting for a checkpoint whose last
-    /// entry is uncommitted, and the commit index has not advanced for an election timeout.
+    /// Steps down if a pending checkpoint is deadlocked. Called on every leader tick. A checkpoint
+    /// is considered deadlocked if another member is waiting for it, its last entry is uncommitted,
+    /// and the commit index has not advanced for an election timeout.
     pub(super) fn unblock_checkpoint(&mut self) {
         let committed = self.node.committed();
         let Some(checkpoint) = &mut self.checkpoint else { return };
@@ -332,8 +338,8 @@ impl Replicated {
         }
     }
 
-    /// Called after an entry is applied. Marks the pending checkpoint as ready if it ends at this
-    /// entry, and compacts the in-memory log.
+    /// Marks the pending checkpoint as ready to write if `entry` is its last entry, and compacts
+    /// the in-memory log. Called after each entry is applied.
     pub(super) fn reach_checkpoint(&mut self, entry: &Entry) {
         if let Some(checkpoint) = &mut self.checkpoint
             && checkpoint.index == entry.index
@@ -347,7 +353,8 @@ impl Replicated {
         self.node.storage_mut().compact(entry.index.min(needed), kept);
     }
 
-    /// Returns a task that writes the pending checkpoint, if its last entry is committed.
+    /// Returns a task that writes the pending checkpoint, once the checkpoint's last entry is
+    /// committed.
     fn take_checkpoint(&mut self) -> Option<Task> {
         let checkpoint = self.checkpoint.take_if(|checkpoint| checkpoint.meta.is_some())?;
         let Checkpoint { records, position, reasons, meta, .. } = checkpoint;

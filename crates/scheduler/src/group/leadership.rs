@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use super::{PersistedState, ProcessState, Replicated, Role};
 use crate::{Now, Result, ScheduleConfig, storage::Batch};
 
-/// A function that applies persisted settings, given by name, to a scheduling configuration.
+/// A function that applies the persisted settings, a map from name to value, to a scheduling
+/// configuration.
 pub type Restore = fn(&mut ScheduleConfig, &BTreeMap<String, String>);
 
 impl Replicated {
-    /// Starts serving requests. The new leader must have applied an entry from its own term, so it
-    /// has all committed records and earlier leaders cannot commit any more.
+    /// Starts serving requests. The new leader must have applied an entry from its own term. That
+    /// guarantees that it has all committed records, and that earlier leaders cannot commit
+    /// anything further.
     pub(super) fn start_serving(&mut self, now: Now) {
         self.role = Role::Serving;
         self.batch = Batch::new(self.scheduler.position());
@@ -22,8 +24,9 @@ impl Replicated {
         if self.settings.recover_from_stores && !self.process_state.is_log_current {
             self.scheduler.start_id_tso_recovery(now);
         }
-        // Record this member's address in case it has changed. The last remaining member of a group
-        // gets no Raft ticks in which to do so.
+        // Record this member's address in case it has changed. `maintain_members` normally does
+        // this on Raft ticks, but the sole member of a group gets no Raft ticks once it is the
+        // leader.
         if self.scheduler.members().contains_key(&self.settings.member.id) {
             let _ = self.put_member(self.local_member());
         }
@@ -35,7 +38,8 @@ impl Replicated {
     /// # Errors
     /// Returns the same errors as [`new`](Replicated::new).
     pub fn reload(&mut self, persisted: PersistedState, now: Now) -> Result<()> {
-        // If this member finished id and TSO recovery as the leader, it need not repeat it.
+        // If this member finished ID and TSO recovery while it was the leader, recovery need not
+        // run again.
         let is_log_current =
             self.process_state.is_log_current || self.scheduler.check_recovered().is_ok();
         let process_state = ProcessState { is_log_current, ..self.process_state };

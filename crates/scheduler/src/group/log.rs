@@ -16,7 +16,7 @@ pub(super) struct Log {
     bytes: usize,
     /// A snapshot for followers that need compacted entries.
     snapshot: Option<Snapshot>,
-    /// Whether a follower needs a newer snapshot than the cached one.
+    /// Whether a follower needs a snapshot that is newer than the cached snapshot.
     snapshot_requested: Cell<bool>,
 }
 
@@ -48,7 +48,8 @@ impl Log {
         self.entries.set_hard_state(hard_state);
     }
 
-    /// Appends entries, replacing any existing entries from their first index onwards.
+    /// Appends entries, replacing all existing entries at or after the index of the first new
+    /// entry.
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
         if first <= self.entries.last_index() {
@@ -65,7 +66,8 @@ impl Log {
         Write { hard_state: self.entries.hard_state(), entries: entries.cloned().collect() }
     }
 
-    /// Drops the oldest entries until at most `kept` bytes remain, but none beyond `index`.
+    /// Drops the oldest entries until at most `retained_bytes` bytes remain. Entries after `index`
+    /// are never dropped.
     pub(super) fn compact(&mut self, index: u64, kept: usize) {
         if self.bytes <= kept {
             return;
@@ -129,8 +131,9 @@ impl Storage for Log {
         self.entries.last_index()
     }
 
-    /// Returns the cached snapshot, or requests a new one. A snapshot taken before `to` joined is
-    /// unusable, because its membership does not include `to`.
+    /// Returns the cached snapshot, or requests a new snapshot if the cached one is unusable. A
+    /// snapshot taken before member `to` joined is unusable, because its membership does not
+    /// include `to`.
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot, StorageError> {
         let fits = |snapshot: &&Snapshot| {
             request_index <= snapshot.meta.index && snapshot.meta.conf.contains(to)

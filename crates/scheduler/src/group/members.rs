@@ -4,14 +4,14 @@
 //!  add_member ──▶ learner ──caught up, and the voter count can become odd──▶ voter ──remove_member──▶ removed
 //! ```
 //!
-//! A new member always gets a fresh id, even if its machine was a member before. A member that lost
-//! its disk has lost its votes and log entries, so it must not rejoin under its old id.
+//! A new member always gets a fresh ID, even if its machine was a member before. A member that lost
+//! its disk has lost its votes and log entries, so it must not rejoin under its old ID.
 //!
-//! Learners are promoted only when that improves fault tolerance. With two voters, the failure of
-//! either one makes the group unavailable, so the second member stays a learner until a third
-//! joins. A fourth member stays a spare learner until a voter is removed.
+//! Learners are promoted only if the promotion improves fault tolerance. With two voters, the
+//! failure of either voter makes the group unavailable, so the second member stays a learner until
+//! a third joins. A fourth member stays a spare learner until a voter is removed.
 //!
-//! Raft only tracks member ids. Names and addresses are replicated as records in the conf change's
+//! Raft only tracks member IDs. Names and addresses are replicated as records in the conf change's
 //! context.
 
 use raft::{ConfChange, ConfChangeKind, ConfChangeSingle, PeerStatus, ProgressKind, ProposeError};
@@ -27,7 +27,7 @@ use crate::{Error, Now, Record, Response, Result, storage::Batch};
 /// The identity and address of a scheduler member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// The member id. It is never reused after the member is removed.
+    /// The member ID. It is never reused after the member is removed.
     pub id: u64,
     /// The member's unique name.
     pub name: String,
@@ -46,12 +46,13 @@ const LAG_MAX: u64 = 64;
 const CONF_CHANGE_PENDING: Error = Error::Busy { reason: "a membership change is in progress" };
 
 impl Replicated {
-    /// Adds a new, empty member as a learner and returns it with its allocated id. An empty name is
-    /// replaced by a generated one. The caller must retry on `Busy`, since preparing the group may
-    /// take several steps.
+    /// Adds a new, empty member as a learner and returns the member with its allocated ID. If
+    /// `name` is empty, a name is generated. The caller must retry on `Busy`, since preparing the
+    /// group may take several steps.
     ///
-    /// An unreachable member or a learner with the same address is removed first. It must have lost
-    /// its data, or it would have restarted instead of joining.
+    /// If an existing member has the same address and is unreachable or a learner, that member is
+    /// removed first. Its machine must have lost its data, because a machine with data restarts
+    /// instead of joining.
     ///
     /// # Errors
     /// Returns `NotLeader`, `Busy` or `Recovering` if the request should be retried. Returns
@@ -63,8 +64,8 @@ impl Replicated {
         let known = self.scheduler.members().values().chain([&own]);
         let known = known.filter(|known| known.address == address || known.name == name);
         if let Some(known) = known.min_by_key(|known| known.address != address).cloned() {
-            // A learner has never voted, so it is safe to replace. Its earlier attempt to join was
-            // interrupted.
+            // A learner at this address is left over from an interrupted attempt to join. It has
+            // never voted, so it is safe to replace even if it is reachable.
             let is_replaceable =
                 self.node.conf().is_learner(known.id) || self.is_unreachable(known.id);
             if !is_replaceable || known.address != address || known.id == self.node.id() {
@@ -81,7 +82,7 @@ impl Replicated {
         }
         self.prepare_group()?;
         let mut id = self.scheduler.alloc_id(1)?.value.first;
-        // The first member's id did not come from the allocator, so skip ids that are already used.
+        // The first member's ID did not come from the allocator, so skip IDs that are already used.
         while self.node.conf().contains(id) || self.scheduler.is_member_removed(id) {
             id = self.scheduler.alloc_id(1)?.value.first;
         }
@@ -119,8 +120,8 @@ impl Replicated {
         Ok(())
     }
 
-    /// Records a member's current name and address. Does nothing if they are unchanged or the id is
-    /// not in the group.
+    /// Records a member's current name and address. Does nothing if both are unchanged or the
+    /// member is not in the group.
     ///
     /// # Errors
     /// Returns `NotLeader` if this member is not serving.
@@ -135,8 +136,8 @@ impl Replicated {
         Ok(self.scheduler.cluster_response(()))
     }
 
-    /// Returns this member's identity as it should be replicated. An already registered name takes
-    /// precedence over the configured one, which keeps names unique.
+    /// Returns this member's identity as it should be replicated. To keep names unique, an already
+    /// registered name takes precedence over the configured name.
     pub(super) fn local_member(&self) -> Member {
         let own = &self.settings.member;
         let known = self.scheduler.members().get(&own.id);
@@ -148,8 +149,8 @@ impl Replicated {
     ///
     /// # Errors
     /// Returns `NotLeader` if this member is not serving. Returns `Busy` if another conf change is
-    /// pending, or if `id` is the leader, which must transfer leadership first. Returns `Invalid`
-    /// if the member does not exist or removing it would lose the quorum.
+    /// pending. If `id` is the leader, starts a leader transfer and returns `Busy`. Returns
+    /// `Invalid` if the member does not exist or the remaining voters would have no quorum.
     pub fn remove_member(&mut self, now: Now, id: u64) -> Result<Response<()>> {
         self.check_serving()?;
         let conf = self.node.conf();
@@ -161,8 +162,7 @@ impl Replicated {
             rest.iter().copied().filter(|&voter| self.is_unreachable(voter)).collect();
         if rest.len() <= 2 * unreachable.len() {
             return Err(Error::invalid(format!(
-                "cannot remove scheduler member {id}: there would be no quorum, with {} remaining \
-                 voters of which {} are unreachable",
+                "cannot remove scheduler member {id}: the remaining voters would have no quorum ({} remaining, {} unreachable)",
                 rest.len(),
                 unreachable.len()
             )));
@@ -181,8 +181,8 @@ impl Replicated {
     /// transfer completes asynchronously and may fail.
     ///
     /// # Errors
-    /// Returns `NotLeader` if this member is not serving, and `Busy` if the possible transferees
-    /// are learners that are about to be promoted. Returns `Invalid` if `to` is not a voter or
+    /// Returns `NotLeader` if this member is not serving. Returns `Busy` if the transfer has to
+    /// wait for a learner that is about to be promoted. Returns `Invalid` if `to` is not a voter or
     /// there is no other voter.
     pub fn transfer_leader(&mut self, now: Now, to: Option<u64>) -> Result<()> {
         self.check_serving()?;
@@ -215,15 +215,15 @@ impl Replicated {
     }
 
     /// Returns whether member `id` has been removed from the group. A removed member receives no
-    /// more Raft messages and may not know of its removal, so any member that it contacts should
-    /// notify it.
+    /// more Raft messages and may not know of its removal. If the removed member contacts another
+    /// member, that member should report the removal.
     pub fn is_removed(&self, id: u64) -> bool {
-        // The leader applies the removal record before it commits. The Raft membership changes only
-        // on commit.
+        // Check both conditions. The leader applies the removal record before the record commits,
+        // whereas the Raft membership changes only on commit.
         self.scheduler.is_member_removed(id) && !self.node.conf().contains(id)
     }
 
-    /// Returns the ids of the voters. All other members are learners.
+    /// Returns the IDs of the voters. All other members are learners.
     pub fn voters(&self) -> &[u64] {
         &self.node.conf().voters
     }
@@ -260,8 +260,9 @@ impl Replicated {
         }
     }
 
-    /// Returns whether to promote one of the given number of learners. The voter count should end
-    /// up odd, because an even count tolerates no more failures than one voter fewer.
+    /// Returns whether to promote a learner, given the number of available learners. Promotion is
+    /// worthwhile only if the voter count can end up odd. For example, four voters tolerate no more
+    /// failures than three.
     fn should_promote(&self, learners: usize) -> bool {
         let makes_odd = self.node.conf().voters.len().is_multiple_of(2);
         2 <= learners || (makes_odd && learners == 1)
@@ -282,8 +283,8 @@ impl Replicated {
         peer.is_none_or(|peer| u64::from(SCHEDULER_ELECTION_TICKS) <= peer.ticks_since_contact)
     }
 
-    /// Proposes a single-member conf change with an optional record in its context. Like any
-    /// request, the record is applied immediately, before it commits.
+    /// Proposes a single-member conf change with an optional record in its context. Like the
+    /// records of any request, this record is applied immediately, before it commits.
     fn propose_member_change(
         &mut self,
         kind: ConfChangeKind,

@@ -2,8 +2,9 @@
 //! a full copy of the state, and the leader serves requests.
 //!
 //! [`Replicated`] is the core of one member. It combines a [`Scheduler`] with a [`raft::Node`] that
-//! replicates the scheduler's records. The shell feeds it ticks, Raft messages, requests and the
-//! completion of each disk [`Task`], and takes the messages to send and the next task.
+//! replicates the scheduler's records. The shell feeds the core ticks, Raft messages, requests and
+//! the completion of each disk [`Task`]. In return, the shell takes the outbound messages and the
+//! next task.
 //!
 //! ```text
 //!  requests ──▶ Scheduler ──records──▶ batch ──propose──▶ raft::Node ──▶ Task: write, fsync
@@ -13,16 +14,17 @@
 //!
 //! # The protocol
 //!
-//! The leader applies a request immediately, and holds the response until the records that it
-//! depends on are committed. [`Response::after`] is a position in the replicated log. Records that
-//! accumulate while the disk is busy are proposed as a single entry.
+//! The leader applies a request immediately, but holds the response until all records that the
+//! response depends on are committed. [`Response::after`] is a position in the replicated log.
+//! Records that accumulate while the disk is busy are proposed as a single entry.
 //!
 //! - **Linearizability.** A leader starts serving once it has applied an entry from its own term,
-//!   since it then has every record that any client has observed. A response that depends only on
+//!   because it then has every record that any client has observed. A response that depends only on
 //!   committed records requires a leader lease ([`Replicated::may_respond`]). The lease is checked
-//!   *after* computing the response, which proves that no newer leader had served a request by
-//!   then. Timestamps therefore increase in real-time order across leader changes.
-//! - **Timestamps and ids** resume after the last committed windows. A new leader continues the
+//!   *after* the response is computed. A valid lease proves that no newer leader had served a
+//!   request up to that point. Timestamps therefore increase in real-time order across leader
+//!   changes.
+//! - **Timestamps and IDs** resume after the last committed windows. A new leader continues the
 //!   previous leader's TSO time, regardless of its own wall clock.
 //! - **A deposed leader** may have applied records that will never commit. It discards its
 //!   in-memory state and reloads from disk, as it would after a crash
@@ -33,9 +35,9 @@
 //! # Standalone mode
 //!
 //! A standalone scheduler is a group of one and uses the same code path. Its log uses the format of
-//! the first release, which has no terms. No other member can have a conflicting term, so the term
-//! is reset at every start without a disk write. When the first new member is added, a snapshot
-//! converts the log to a Raft log (see `disk.rs`).
+//! the first release, which has no Raft terms. No other member can have a conflicting term, so the
+//! term is reset at every start without a disk write. When a second member is added, the log is
+//! converted to a Raft log by writing a snapshot (see `disk.rs`).
 
 mod disk;
 mod leadership;
@@ -67,14 +69,15 @@ use time::Ticks;
 /// The startup configuration of a scheduler member.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// This member's identity. A changed address is replicated to the group, but an already
-    /// registered name is kept.
+    /// This member's identity. If the address has changed, the new address is replicated to the
+    /// group. If the member already has a registered name, the name given here is ignored.
     pub member: Member,
     /// The scheduling configuration to use when this member becomes the leader.
     pub schedule: ScheduleConfig,
-    /// Overrides `schedule` with the persisted settings that were changed at runtime.
+    /// The function that overrides `schedule` with the persisted settings that were changed at
+    /// runtime.
     pub restore: Restore,
-    /// Whether to run id and TSO recovery before allocating, in case the log was restored from an
+    /// Whether to run ID and TSO recovery before allocating, in case the log was restored from an
     /// old backup.
     pub recover_from_stores: bool,
     /// The random number generator for election timeouts and scheduling tie-breaks.
@@ -86,7 +89,8 @@ pub struct Settings {
 pub struct PersistedState {
     /// The recovered scheduler state.
     pub scheduler: Scheduler,
-    /// The Raft log that follows that state. `None` if the member has always been standalone.
+    /// The Raft log that follows the state in `scheduler`. `None` if the member has always been
+    /// standalone.
     pub group: Option<GroupLog>,
 }
 
@@ -114,7 +118,8 @@ pub struct Replicated {
     needs_reload: bool,
     /// Records that have been applied but not yet proposed.
     batch: Batch,
-    /// The Raft index and end log position of each uncommitted entry that this leader has proposed.
+    /// The entries that this leader has proposed but not yet committed. Each is given by its Raft
+    /// index and the log position after its last record.
     proposed: VecDeque<(u64, LogPosition)>,
     /// The log position up to which records are committed and applied.
     committed: LogPosition,
@@ -132,8 +137,8 @@ pub struct Replicated {
 /// In-memory state that survives a reload from disk but not a process restart.
 #[derive(Clone, Copy, Debug, Default)]
 struct ProcessState {
-    /// Whether a leader has allocated ids or timestamps from this log since startup, which proves
-    /// that it is not a stale backup.
+    /// Whether the log is known not to be a stale backup. This is established once any leader has
+    /// allocated IDs or timestamps from the log since this process started.
     is_log_current: bool,
     /// The last Raft log index when the process started.
     last_at_start: u64,
@@ -183,8 +188,9 @@ impl Replicated {
             election_ticks: SCHEDULER_ELECTION_TICKS,
             applied: group.base.index,
             first_term: STANDALONE.term,
-            // Applied records must always be proposed, so Raft must not reject them for their size.
-            // The backlog is limited before a request is applied.
+            // Records are applied before they are proposed, so Raft must never reject a proposal
+            // for its size. `check_admission` limits the backlog instead, before a request is
+            // applied.
             max_entry_bytes: usize::MAX,
             max_uncommitted_bytes: usize::MAX,
             read_mode: time::READ_MODE,
@@ -229,8 +235,8 @@ impl Replicated {
     /// # Errors
     /// Any error is fatal, and the member must stop.
     pub fn tick(&mut self, now: Now) -> Result<()> {
-        // The last remaining member of a group needs ticks until it is elected. Its campaign at
-        // startup fails if its log still lists other members.
+        // A sole member needs no Raft ticks once it is the leader, but it does need them until
+        // then. Its campaign at startup fails if its log still lists other members.
         let needs_ticks = self.has_others() || self.leader().is_none();
         if needs_ticks && self.ticks.is_due(now.monotonic) {
             self.node.tick();
@@ -246,8 +252,8 @@ impl Replicated {
     /// Processes a Raft message from another member. Invalid messages are dropped.
     ///
     /// # Errors
-    /// Any error is fatal, and the member must stop. For example, its log may conflict with another
-    /// member's.
+    /// Any error is fatal, and the member must stop. For example, this member's log may conflict
+    /// with the sender's log.
     pub fn step(&mut self, message: Message, now: Now) -> Result<()> {
         if self.needs_reload {
             return Ok(());
@@ -279,8 +285,9 @@ impl Replicated {
         self.drain_ready(now)
     }
 
-    /// Applies a request. Returns its result and the log position that must be committed before the
-    /// result is sent. The caller must also check [`may_respond`](Replicated::may_respond) first.
+    /// Applies a request and returns its result together with a log position. The caller must not
+    /// send the result until the log is committed up to that position, and must also check
+    /// [`may_respond`](Replicated::may_respond).
     ///
     /// # Errors
     /// Returns `NotLeader` if this member is not serving, and `Busy` if too many records are
@@ -311,9 +318,10 @@ impl Replicated {
         Ok(())
     }
 
-    /// Returns whether a response computed before `now` may be sent once `after` is committed. If
-    /// `after` is already committed, this requires the leader lease, which rules out a newer
-    /// leader. Otherwise no lease is needed, because the commit itself confirms leadership.
+    /// Returns whether a response that was computed before `now` may be sent once `after` is
+    /// committed. If `after` is already committed, this member must hold the leader lease to rule
+    /// out a newer leader. If `after` is not committed yet, no lease is needed, because the commit
+    /// itself will confirm leadership.
     pub fn may_respond(&self, after: LogPosition, now: Duration) -> bool {
         self.committed < after || self.holds_lease(now)
     }
@@ -326,26 +334,26 @@ impl Replicated {
         }
     }
 
-    /// Requests a snapshot once the API mode is chosen, because older binaries can read the
-    /// snapshot but not the `ApiModeChosen` record.
+    /// Requests a snapshot if `record` is `ApiModeChosen`. Older binaries cannot decode that
+    /// record, but they can read the snapshot that replaces it.
     fn snapshot_after(&mut self, record: &Record) {
         if matches!(record, Record::ApiModeChosen(_)) {
             self.request_compaction();
         }
     }
 
-    /// Returns the scheduler state. A follower has only committed records, while the leader may
-    /// also have uncommitted ones. Region information may be stale.
+    /// Returns the scheduler state. A follower's state contains only committed records, while the
+    /// leader's state may also contain uncommitted records. Region information may be stale.
     pub fn state(&self) -> &Scheduler {
         &self.scheduler
     }
 
-    /// Takes the latest outcome of id and TSO recovery (see [`Scheduler::take_recovery_outcome`]).
+    /// Takes the latest outcome of ID and TSO recovery (see [`Scheduler::take_recovery_outcome`]).
     pub fn take_recovery_outcome(&mut self) -> Option<RecoveryOutcome> {
         self.scheduler.take_recovery_outcome()
     }
 
-    /// Returns the cluster id.
+    /// Returns the cluster ID.
     pub fn cluster_id(&self) -> ClusterId {
         self.scheduler.cluster_id()
     }
@@ -360,14 +368,14 @@ impl Replicated {
         self.role == Role::Serving && !self.needs_reload
     }
 
-    /// Returns whether this member lost leadership while serving. If so, it does no further work,
-    /// and pending responses must not be sent. The shell must reopen its files and call
-    /// [`reload`](Replicated::reload).
+    /// Returns whether this member lost leadership while serving. A deposed member does no further
+    /// work, and its pending responses must not be sent. The shell must reopen the member's files
+    /// and call [`reload`](Replicated::reload).
     pub fn needs_reload(&self) -> bool {
         self.needs_reload
     }
 
-    /// Returns the id of the current leader, if known.
+    /// Returns the ID of the current leader, if known.
     pub fn leader(&self) -> Option<u64> {
         Some(self.node.role().leader).filter(|&leader| leader != 0)
     }

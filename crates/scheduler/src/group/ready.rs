@@ -35,8 +35,8 @@ impl Replicated {
                 _ => Role::Follower,
             };
             if was_serving && !mutant!("a_deposed_leader_keeps_its_state") {
-                // Drop the rest of this `Ready`, as a crash would. None of it has been
-                // acknowledged.
+                // Drop the rest of this `Ready`, as a crash would. This is safe because nothing in
+                // it has been acknowledged.
                 sometimes!("group: the leader is deposed");
                 self.needs_reload = true;
                 return Ok(());
@@ -74,8 +74,8 @@ impl Replicated {
         Ok(Installed { meta: snapshot.meta, records, position })
     }
 
-    /// Applies a committed entry. The serving leader skips the entry's records, since it applied
-    /// them before proposing.
+    /// Applies a committed entry. A serving leader skips the entry's records, because it already
+    /// applied them before proposing the entry.
     fn apply(&mut self, entry: &Entry, now: Now) -> Result<()> {
         let is_own = self.is_serving();
         let encoded_records = match entry.kind {
@@ -119,8 +119,8 @@ impl Replicated {
         Ok(())
     }
 
-    /// Marks the log as current if a leader has extended an id or TSO window since this process
-    /// started.
+    /// Marks the log as current (not a stale backup) if `record` shows that a leader has extended
+    /// an ID or TSO window since this process started.
     fn observe_record(&mut self, record: &Record, index: u64) {
         let is_window = matches!(record, Record::IdWindow { .. } | Record::TsoWindow { .. });
         self.process_state.is_log_current |= is_window && self.process_state.last_at_start < index;
@@ -136,8 +136,8 @@ fn inconsistent(detail: String) -> Error {
     Error::Inconsistent { detail }
 }
 
-/// Converts a fatal Raft error, which means that this member's log conflicts with another member's
-/// or with its own persisted state.
+/// Converts a fatal Raft error to `Error::Inconsistent`. A fatal Raft error means that this
+/// member's log conflicts with another member's log or with its own persisted state.
 pub(super) fn fatal_raft_error(error: raft::Error) -> Error {
     inconsistent(error.to_string())
 }

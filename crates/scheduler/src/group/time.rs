@@ -1,12 +1,12 @@
 //! Raft tick timing, and conversion of the leader lease from ticks to monotonic time.
 //!
 //! The Raft node measures time in ticks, one every [`SCHEDULER_TICK`]. A late tick shortens the
-//! interval to the next one, but missed ticks are not replayed. A period of n ticks therefore lasts
-//! at least n - 2 tick intervals: its first tick may fire immediately, and may itself be late by up
-//! to one interval.
+//! interval to the next tick, but missed ticks are not replayed. A period of n ticks therefore
+//! lasts at least n - 2 tick intervals. One interval is lost because the first tick may fire
+//! immediately. Another is lost because that first tick may be up to one interval late.
 //!
-//! The leader records when each of its ticks started. Its lease expires by the monotonic clock,
-//! even if no tick has fired in the meantime.
+//! The leader records when each of its ticks started. Its lease expires according to the monotonic
+//! clock, even if no tick has fired in the meantime.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -31,7 +31,8 @@ pub(super) const READ_MODE: ReadMode =
 /// Schedules Raft ticks and records when the recent ones started.
 #[derive(Debug)]
 pub(super) struct Ticks {
-    /// The start times of recent ticks, oldest first. Ticks too old to support a lease are dropped.
+    /// The start times of recent ticks, oldest first. A tick is dropped once any lease based on it
+    /// has expired.
     started: VecDeque<Duration>,
     /// When the next tick is due.
     due: Duration,
@@ -42,7 +43,7 @@ impl Ticks {
         Ticks { started: VecDeque::from([now]), due: now + SCHEDULER_TICK }
     }
 
-    /// Returns whether a tick is due, and if so records that it starts at `now`.
+    /// Starts a tick at `now` if one is due. Returns whether a tick was started.
     pub(super) fn is_due(&mut self, now: Duration) -> bool {
         if now < self.due {
             return false;
@@ -56,7 +57,8 @@ impl Ticks {
         true
     }
 
-    /// Returns the start time of the tick `ago` ticks before the current one.
+    /// Returns the start time of an earlier tick. `ticks_ago` is 0 for the current tick, 1 for the
+    /// previous tick, and so on.
     fn start_time(&self, ago: u64) -> Option<Duration> {
         let last = self.started.len().checked_sub(1)?;
         let ago = usize::try_from(ago).ok()?;

@@ -36,8 +36,8 @@ fn join(scheduler: &mut Scheduler, request: JoinRequest) -> Result<JoinOutcome> 
     scheduler.join(request, ClusterConfig::default()).map(|response| response.value)
 }
 
-/// Simulates a store restart: proposes a new incarnation, and confirms it if the store is
-/// registered.
+/// Simulates a store restart. Proposes a new incarnation, and confirms that incarnation if the
+/// registration succeeds.
 fn start(
     scheduler: &mut Scheduler,
     id: u64,
@@ -247,7 +247,7 @@ fn store_with_new_disk_replaces_old_store() {
     alive(&mut scheduler, now, &[1, 2, 3]);
     let _ = scheduler.region_heartbeat(report.clone()).unwrap();
 
-    // Store 3 sent a heartbeat just now, but its machine comes back with a new disk and store id.
+    // Store 3 has just sent a heartbeat, but its machine comes back with a new disk as store 4.
     join(&mut scheduler, join_request(4, "c", None)).unwrap();
     assert_eq!((state(&scheduler, 3), state(&scheduler, 4)), (StoreState::Offline, StoreState::Up));
     for _ in 0..60 {

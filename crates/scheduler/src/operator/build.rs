@@ -20,12 +20,13 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Draft {
     pub(crate) steps: Vec<Step>,
-    /// The log position that must be durable before the peer ids in the steps are sent.
+    /// The log must be durable up to this position before the steps are sent, because they may
+    /// contain a newly allocated peer ID.
     pub(crate) depends_on: LogPosition,
 }
 
 impl Plan {
-    /// Returns whether the plan creates a peer and therefore needs a new peer id.
+    /// Returns whether the plan creates a peer and therefore needs a new peer ID.
     pub(crate) fn needs_id(&self, region: &RegionInfo) -> bool {
         match self.change {
             Change::Add { store } | Change::Replace { to: store, .. } => {
@@ -36,8 +37,8 @@ impl Plan {
     }
 }
 
-/// Builds the steps for a plan, using `new` as the id of any new peer. Returns `None` if the change
-/// does not apply to the region's current state.
+/// Builds the steps for a plan. If the plan creates a peer, that peer gets `new_peer_id`. Returns
+/// `None` if the change does not apply to the region's current state.
 pub(crate) fn build(
     plan: &Plan,
     region: &RegionInfo,
@@ -148,8 +149,8 @@ fn replace(
             steps.extend(is_leader.then(|| transfer(next_leader.unwrap_or(to))));
             steps.push(remove);
         }
-        // With one voter down and a new one still empty, the region could lose its quorum. Remove
-        // the down voter first.
+        // Remove the down voter first. If the new voter were added first, the down voter and the
+        // empty new voter together could cost the region its quorum.
         ChangeStyle::Direct if is_dead => steps.insert(0, remove),
         ChangeStyle::Direct => {
             steps.extend(is_leader.then(|| transfer(next_leader.unwrap_or(to))));

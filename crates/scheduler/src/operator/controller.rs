@@ -1,5 +1,5 @@
-//! The operator controller. It runs at most one operator per region, replaces operators by
-//! priority, and resends their steps.
+//! The operator controller. It runs at most one operator per region, lets a higher-priority
+//! operator replace a running operator, and resends steps.
 //!
 //! Heartbeats and steps can be lost, so a step is resent until a heartbeat shows its effect. An
 //! operator that runs for too long times out, and the checkers repair any intermediate state.
@@ -46,10 +46,11 @@ pub(crate) enum Class {
     MoveLeaders,
 }
 
-/// The steps waiting to be sent, and the log position that must be durable first.
+/// The operator steps that are queued for sending. They must not be sent until the log is durable
+/// up to `after`.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    /// At most one step per region. A newer step replaces an unsent one.
+    /// The queued step of each region. A newer step replaces an unsent step.
     pub(crate) steps: BTreeMap<RegionId, DispatchedStep>,
     pub(crate) after: LogPosition,
 }
@@ -74,7 +75,8 @@ impl Operators {
         self.running.values()
     }
 
-    /// Describes the region's running operator, or else its last finished one.
+    /// Returns a description of the region's running operator, or else of its last finished
+    /// operator.
     pub(crate) fn info(&self, region: RegionId) -> Option<OperatorInfo> {
         let running = self.running.get(&region).map(|operator| operator.info(Status::Running));
         running.or_else(|| self.finished.get(&region).map(|(info, _)| info.clone()))
@@ -98,7 +100,8 @@ impl Operators {
             || self.get(region).is_none_or(|running| running.priority < priority)
     }
 
-    /// Starts an operator, replacing any running one, and queues its first step.
+    /// Starts an operator and queues its first step. Any operator that is already running on the
+    /// region is replaced.
     pub(crate) fn start(
         &mut self,
         operator: Operator,
@@ -116,7 +119,7 @@ impl Operators {
         }
     }
 
-    /// Cancels the region's running operator. Returns whether there was one.
+    /// Cancels the region's running operator. Returns whether an operator was running.
     pub(crate) fn cancel(&mut self, region: RegionId, now: Duration) -> bool {
         let is_running = self.running.contains_key(&region);
         if is_running {
@@ -125,8 +128,9 @@ impl Operators {
         is_running
     }
 
-    /// Advances the region's operator after a heartbeat. Returns the step to send, if any, and the
-    /// log position that must be durable first.
+    /// Advances the region's operator after a heartbeat. If a step is due, returns the step
+    /// together with a log position. The step must not be sent until the log is durable up to that
+    /// position.
     pub(crate) fn on_report(
         &mut self,
         region: &RegionInfo,
@@ -182,8 +186,8 @@ impl Operators {
         }
     }
 
-    /// Takes the steps to push without waiting for a heartbeat, and the log position that must be
-    /// durable first.
+    /// Takes all queued operator steps, leaving the outbox empty. The caller sends each step to its
+    /// region leader once the log is durable up to `Outbox::after`.
     pub(crate) fn take_steps(&mut self) -> Outbox {
         std::mem::take(&mut self.outbox)
     }

@@ -1,13 +1,13 @@
 //! Operators, which carry out a change to a region as a sequence of steps.
 //!
-//! A scheduling decision is a [`Plan`]: one [`Change`] to one region, without peer ids. If the
+//! A scheduling decision is a [`Plan`]: one [`Change`] to one region, without peer IDs. If the
 //! region has no conflicting operator (`controller.rs`), the plan is turned into an [`Operator`]
 //! with a list of steps (`build.rs`). The current step is sent to the region leader repeatedly
-//! until a heartbeat shows that it is finished. Steps are idempotent, and the checkers can repair
-//! the region if an operator is lost at any step.
+//! until a heartbeat shows that the step is finished. Steps are idempotent, and the checkers can
+//! repair the region if an operator is lost at any step.
 //!
-//! Invariant: no step causes a region to lose its quorum. A step's preconditions are checked
-//! against the latest heartbeat every time before it is sent (`step.rs`).
+//! Invariant: no step causes a region to lose its quorum. Each time a step is about to be sent, its
+//! preconditions are checked against the latest heartbeat (`step.rs`).
 
 mod build;
 mod controller;
@@ -108,7 +108,7 @@ impl Cause {
 pub(crate) enum Priority {
     /// Starts only if the region has no running operator.
     Normal,
-    /// Replaces a running operator of normal priority.
+    /// Replaces the region's running operator if that operator has normal priority.
     High,
 }
 
@@ -157,7 +157,8 @@ pub enum PeerChangeKind {
 pub struct DispatchedStep {
     /// The target region.
     pub region: RegionId,
-    /// The region epoch from the last heartbeat. The leader ignores the step if its epoch differs.
+    /// The region epoch from the last heartbeat. The leader ignores the step if the region's
+    /// current epoch differs.
     pub epoch: RegionEpoch,
     /// The region leader from the last heartbeat.
     pub leader: Peer,
@@ -172,8 +173,8 @@ pub struct OperatorInfo {
     pub region: RegionId,
     /// The operator's short name, such as `balance-region`.
     pub desc: &'static str,
-    /// The operator kinds used in PD's API: what it changes (`leader`, `region`) and which
-    /// component created it.
+    /// The operator kinds used in PD's API. They name what the operator changes (`leader`, `region`)
+    /// and which component created the operator.
     pub kinds: Vec<&'static str>,
     /// All steps of the operator, in order.
     pub steps: Vec<Step>,
@@ -197,8 +198,8 @@ pub(crate) struct Operator {
     started: Duration,
     /// When to resend the current step.
     next_push: Duration,
-    /// The log position that must be durable before any step is sent, because steps contain newly
-    /// allocated peer ids.
+    /// No step may be sent until the log is durable up to this position. A step can contain a newly
+    /// allocated peer ID, which must not be allocated again after a crash.
     depends_on: LogPosition,
 }
 
@@ -332,8 +333,8 @@ impl Operator {
                 | Step::Split { .. } => {}
             }
         }
-        // A new peer counts as being added until it is a voter, since it usually needs a snapshot
-        // first.
+        // A new peer counts towards `adding` until it becomes a voter, because until then it is
+        // usually still receiving a snapshot.
         for step in &self.steps {
             let (Step::AddLearner { peer } | Step::AddPeer { peer }) = step else { continue };
             let has_caught_up = region
@@ -359,7 +360,7 @@ impl Instruction {
     }
 }
 
-/// Returns the region's peer with the given id.
+/// Returns the region's peer with the given ID.
 fn peer_by_id(region: &RegionInfo, id: PeerId) -> Option<&Peer> {
     region.region.peers.iter().find(|peer| peer.id == id)
 }

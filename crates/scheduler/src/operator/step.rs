@@ -1,9 +1,9 @@
 //! Operator steps, with their completion checks, preconditions and instructions.
 //!
-//! Completion is determined from the region heartbeat alone, so it does not matter who made the
-//! change or how often the step was sent. As in TiKV, `conf_ver` increases by one for each peer
-//! that a conf change affects. If it has increased by more than the operator's own steps explain,
-//! the region was changed concurrently.
+//! Completion is determined from the region heartbeat alone, so it does not matter which request
+//! made the change or how often the step was sent. As in TiKV, `conf_ver` increases by one for each
+//! peer that a conf change affects. If `conf_ver` has increased by more than the operator's own
+//! steps account for, the region was changed concurrently.
 
 use std::fmt;
 
@@ -80,8 +80,8 @@ impl Step {
         !matches!(self, Step::TransferLeader { .. } | Step::Split { .. })
     }
 
-    /// Returns whether the heartbeat shows the step as finished. `origin` is the region epoch when
-    /// the operator started.
+    /// Returns whether the heartbeat shows the step as finished. `initial_epoch` is the region
+    /// epoch when the operator started.
     pub(super) fn is_done(&self, region: &RegionInfo, origin: RegionEpoch) -> bool {
         let role = |peer: &Peer| peer_by_id(region, peer.id).map(|peer| peer.role);
         match self {
@@ -103,7 +103,7 @@ impl Step {
         }
     }
 
-    /// Returns how much of the increase in the region's `conf_ver` is explained by this step.
+    /// Returns the amount by which this step has increased the region's `conf_ver` so far.
     pub(super) fn conf_ver_changes(&self, region: &RegionInfo) -> u64 {
         let role = |peer: &Peer| peer_by_id(region, peer.id).map(|peer| peer.role);
         match self {
@@ -255,7 +255,8 @@ impl Step {
     }
 }
 
-/// Checks whether `learner` can be promoted safely. `afterwards` is the resulting set of voters.
+/// Checks whether `learner` can be promoted safely. `resulting_voters` are the voters after the
+/// promotion.
 fn check_promotion<'p>(
     region: &RegionInfo,
     health: &Health<'_>,
@@ -277,7 +278,8 @@ fn check_promotion<'p>(
     }
 }
 
-/// Returns whether `voters` have a healthy quorum without counting `empty`, which has no data yet.
+/// Returns whether `voters` have a healthy quorum when `new_peer`, which has no data yet, is
+/// counted as unhealthy.
 fn has_quorum_without<'p>(
     health: &Health<'_>,
     region: &RegionInfo,

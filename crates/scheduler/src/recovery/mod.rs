@@ -1,6 +1,5 @@
-//! Disaster recovery from the data on surviving stores: rebuilding a lost scheduler
-//! ([`rebuild()`]), and recovering regions that have permanently lost their quorum
-//! ([`plan_regions`]).
+//! Disaster recovery from the data on surviving stores. [`rebuild()`] rebuilds a lost scheduler,
+//! and [`plan_regions`] plans the recovery of regions that have permanently lost their quorum.
 //!
 //! Both are pure functions of what the stores report (see [`Survivor`]). They perform no I/O and
 //! change nothing. The caller shows the plan to the administrator and executes it after
@@ -20,7 +19,8 @@ use crate::Store;
 /// The metadata and data inventory reported by a surviving store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survivor {
-    /// The store's metadata. The address is empty if the inventory was read directly from its disk.
+    /// The store's metadata. The address is empty if the inventory was read directly from the
+    /// store's disk.
     pub store: Store,
     /// The replicas and high-water marks found on the store.
     pub inventory: Inventory,

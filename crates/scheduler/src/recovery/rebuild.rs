@@ -1,9 +1,10 @@
 //! Rebuilds a scheduler whose data directory was lost, using the metadata on the stores.
 //!
-//! Each store knows the cluster id, its own id, and the peers of its regions. For each region, the
-//! newest epoch wins. If two regions overlap, one of them predates a split, and the one with the
-//! higher version wins. Ids resume far above the highest id that any store has seen. Timestamps
-//! resume above any that a scheduler with a correct clock could have allocated.
+//! Each store knows the cluster ID, its own ID, and the peers of its regions. For each region, the
+//! newest epoch wins. If two regions overlap, one of them predates a split, and the region with the
+//! higher epoch version wins. IDs resume far above the highest ID that any store has seen.
+//! Timestamps resume above any timestamp that a scheduler with a correct clock could have
+//! allocated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,15 +24,15 @@ pub enum RebuildError {
     /// The stores belong to different clusters.
     #[error("store {} belongs to cluster {}, but store {} belongs to cluster {}", one.0, one.1, other.0, other.1)]
     SeveralClusters {
-        /// The first store and its cluster id.
+        /// The first store and its cluster ID.
         one: (StoreId, ClusterId),
-        /// A store with a different cluster id.
+        /// A store with a different cluster ID.
         other: (StoreId, ClusterId),
     },
-    /// Two stores have the same id, so one is a copy of the other's data directory.
+    /// Two stores have the same ID, so one of them runs on a copy of the other's data directory.
     #[error("two of the queried stores have store id {store}: one is a copy")]
     DuplicateStore {
-        /// The duplicate store id.
+        /// The duplicate store ID.
         store: StoreId,
     },
     /// None of the stores has a region, so the cluster's data must be on other stores.
@@ -42,13 +43,13 @@ pub enum RebuildError {
 /// Cluster metadata reconstructed from the stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rebuilt {
-    /// The cluster id.
+    /// The cluster ID.
     pub cluster_id: ClusterId,
     /// The cluster's API mode.
     pub api_mode: ApiMode,
-    /// The queried stores, ordered by id.
+    /// The queried stores, ordered by ID.
     pub stores: Vec<Store>,
-    /// The stores that have peers in the regions but were not queried.
+    /// The stores that hold peers of the reconstructed regions but were not queried.
     pub missing: Vec<StoreId>,
     /// The regions in key order.
     pub regions: Vec<Region>,
@@ -97,17 +98,18 @@ pub fn rebuild(survivors: &[Survivor]) -> Result<Rebuilt, RebuildError> {
 }
 
 impl Rebuilt {
-    /// Returns the physical time in milliseconds at which timestamps resume. It is above everything
-    /// the stores have seen, and above anything that a scheduler with the same clock could have
-    /// allocated or reserved.
+    /// Returns the physical time in milliseconds at which timestamps resume. This time is above all
+    /// timestamps that the stores have seen. It is also above any timestamp that the lost scheduler
+    /// could have allocated or reserved, provided that its clock agreed with `now`.
     pub fn time_ms(&self, now: Now) -> u64 {
         let seen = self.seen.timestamp.max(self.seen.timestamp_bound);
         let ahead = u64::try_from(limits::TSO_AHEAD_MAX.as_millis()).unwrap_or(u64::MAX);
         (seen.physical_ms() + 1).max(now.wall_ms.saturating_add(ahead))
     }
 
-    /// Builds the scheduler state. Stores that were not queried are registered by id only. They
-    /// either register their metadata later or have their replicas replaced.
+    /// Builds the scheduler state. Stores that were not queried are registered by ID only. If such
+    /// a store comes back, it registers its metadata again. If it does not come back, its replicas
+    /// are eventually replaced.
     pub fn into_scheduler(self, now: Now, config: ClusterConfig) -> Scheduler {
         let end_ms = self.time_ms(now);
         let Rebuilt { cluster_id, api_mode, stores, missing, regions, seen, .. } = self;
@@ -152,7 +154,7 @@ fn newest_regions(survivors: &[Survivor]) -> Vec<Region> {
     tree.iter().map(|info| info.region.clone()).collect()
 }
 
-/// Returns the highest store, region or peer id in the inventories.
+/// Returns the highest store, region or peer ID in the inventories.
 fn highest_id(survivors: &[Survivor]) -> u64 {
     let inventories = survivors.iter().map(|survivor| &survivor.inventory);
     inventories.fold(0, |highest, inventory| {
@@ -173,8 +175,8 @@ mod tests {
 
     const NOW: Now = Now { monotonic: std::time::Duration::ZERO, wall_ms: 1_000_000 };
 
-    /// Returns a region with a voter on each of `stores`. A peer's id is ten times the region id
-    /// plus the store id.
+    /// Returns a region with a voter on each of `stores`. A peer's ID is ten times the region ID
+    /// plus the store ID.
     fn region(id: u64, (start, end): (&str, &str), epoch: (u64, u64), stores: &[u64]) -> Region {
         let peer = |store: &u64| Peer {
             id: PeerId(id * 10 + store),
@@ -265,7 +267,7 @@ mod tests {
         assert_eq!(scheduler.cluster_config().unwrap().value, config);
         let found = scheduler.get_region(b"k").unwrap().value.unwrap();
         assert_eq!(found.region.id, RegionId(2));
-        // Store 2 was not queried, but it is registered by id and can send heartbeats.
+        // Store 2 was not queried, but it is registered by ID and can send heartbeats.
         let stats = crate::StoreStats { store_id: StoreId(2), ..Default::default() };
         assert!(scheduler.store_heartbeat(NOW, stats).is_ok());
     }

@@ -1,9 +1,9 @@
 //! Plans unsafe recovery for regions that have permanently lost a majority of their voters.
 //!
 //! For each such region, the replica with the most up-to-date log is forced to become the sole
-//! voter, even if it was a learner. If any surviving replica has all committed entries, that one
-//! does. Acknowledged writes may still be lost, since a quorum is gone. A region with no surviving
-//! replica is recreated empty.
+//! voter, even if it was a learner. This choice preserves all committed entries if any surviving
+//! replica has them. Acknowledged writes may still be lost, because they may have been stored only
+//! on the lost voters. A region with no surviving replica is recreated empty.
 //!
 //! The plan is recomputed from fresh store inventories after each step, because applying the
 //! remaining log entries may split a region into new regions that also lack a quorum. The executor
@@ -17,8 +17,9 @@ use types::{
     ReplicaContents, StoreId,
 };
 
-/// An upper bound on the number of unreported conf changes that a lost peer could have applied. It
-/// is added to `conf_ver` to supersede such peers.
+/// An upper bound on the number of unreported conf changes that a lost peer could have applied.
+/// Recovery adds this number to `conf_ver`, so that the recovered region's epoch is newer than the
+/// epoch of any lost peer.
 const UNREPORTED_CONF_CHANGES_MAX: u64 = 1000;
 
 /// A plan to force one surviving replica to become the region's sole voter and leader.
@@ -48,11 +49,11 @@ pub struct EmptyRegion {
     pub version: u64,
 }
 
-/// A region that cannot be recovered yet, because a store that may have a newer replica is
-/// unreachable or has only partial data so far.
+/// A region that cannot be recovered yet. A store that may have a newer replica is unreachable, or
+/// has so far received only part of the region's data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockedRegion {
-    /// The id of the blocked region.
+    /// The ID of the blocked region.
     pub region: RegionId,
     /// The stores that recovery is waiting for.
     pub stores: Vec<StoreId>,
@@ -61,7 +62,8 @@ pub struct BlockedRegion {
 /// A recovery plan for the regions that have lost their quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionsPlan {
-    /// The regions to recover from a single replica. These are executed first.
+    /// The regions to recover from a single replica. The executor handles these before it creates
+    /// any empty regions.
     pub force_leaders: Vec<ForceLeader>,
     /// The empty regions to create once `force_leaders` is empty.
     pub empty: Vec<EmptyRegion>,
@@ -78,9 +80,9 @@ impl RegionsPlan {
     }
 }
 
-/// Plans the recovery of regions that lost their quorum with `lost_stores`. `survivors` contains
-/// the inventories of the remaining stores that responded, and `known` contains the scheduler's
-/// cached regions.
+/// Plans the recovery of regions that lost their quorum when `lost_stores` failed. `survivors`
+/// contains the inventories of the remaining stores that responded, and `known` contains the
+/// scheduler's cached regions.
 pub fn plan_regions(
     lost_stores: &BTreeSet<StoreId>,
     survivors: &[Inventory],
@@ -168,8 +170,8 @@ impl<'a> Planner<'a> {
             || is_joint && is_lost(|role| matches!(role, PeerRole::Voter | PeerRole::DemotingVoter))
     }
 
-    /// Plans a forced leader for a region without a quorum. On failure, returns the stores to wait
-    /// for, or an empty list if no usable replica survives.
+    /// Plans a forced leader for a region without a quorum. On failure, returns the stores that
+    /// recovery must wait for. That list is empty if no usable replica survives.
     fn plan_force_leader(&self, found: &SurvivingRegion<'a>) -> Result<ForceLeader, Vec<StoreId>> {
         let members = &found.newest.peers;
         let unreachable = members
@@ -212,8 +214,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Returns the region's key range without any part that a newer region has taken over. Only the
-    /// end can shrink, because a region keeps its start key in a split.
+    /// Returns the region's key range, excluding any part that a newer region has taken over. Only
+    /// the end key can change, because a region keeps its start key in a split.
     fn remaining_range(&self, region: &Region) -> KeyRange {
         let others = self.regions.values().map(|found| found.newest);
         let taken = others.filter(|other| {
@@ -244,9 +246,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Plans the recovery of a key range that no responding store covers. It is recreated empty
-    /// only if its previous region has lost its quorum and none of its stores is merely
-    /// unreachable.
+    /// Plans the recovery of a key range that no responding store covers. The range is recreated as
+    /// an empty region only if the cached region in that range has lost its quorum, and each of
+    /// that region's stores is either lost or has responded.
     fn fill(&self, hole: &KeyRange, plan: &mut RegionsPlan) {
         let mut start = hole.start.clone();
         let mut inside: Vec<&Region> =
@@ -282,9 +284,9 @@ impl<'a> Planner<'a> {
         self.plan_empty_region(range, versions.max().unwrap_or(0) + 1, plan);
     }
 
-    /// Plans an empty region. Every plan picks the same store, which rejects duplicate requests.
-    /// With different stores, a delayed request could create a second region for the same range.
-    /// Normal scheduling spreads the regions afterwards.
+    /// Plans an empty region. Every plan picks the same store, so that the store can reject
+    /// duplicate requests. If plans picked different stores, a delayed request could create a
+    /// second region for the same range. Normal scheduling spreads the regions afterwards.
     fn plan_empty_region(&self, range: KeyRange, version: u64, plan: &mut RegionsPlan) {
         if let Some(&store) = self.survivors.first() {
             plan.empty.push(EmptyRegion { store, range, version });
@@ -292,8 +294,8 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Returns whether any region in `known` lost its quorum with `lost_stores`, or the regions leave a
-/// gap in the key range.
+/// Returns whether any region in `known` lost its quorum when `lost_stores` failed, or the regions
+/// leave a gap in the key range.
 pub(crate) fn needs_recovery<'a>(
     lost_stores: &BTreeSet<StoreId>,
     known: impl Iterator<Item = &'a Region>,

@@ -9,8 +9,8 @@ use types::{ApiMode, ClusterId, limits::SCHEDULER_LOG_BYTES};
 use super::{Options, recover};
 use crate::{Result, Scheduler, storage::Storage};
 
-/// Returns whether `dir` contains a scheduler, including one whose creation was interrupted just
-/// before writing `FORMAT`.
+/// Returns whether `dir` contains a scheduler's data. A directory whose creation was interrupted
+/// just before writing `FORMAT` also counts.
 ///
 /// # Errors
 /// Returns `Storage` if the directory cannot be read, or its `FORMAT` file is corrupt or has a
@@ -19,12 +19,13 @@ pub fn exists(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     Ok(data_dir::read_identity(fs, dir)?.is_some() || Storage::is_initialized(fs, dir)?)
 }
 
-/// Atomically and durably writes the state of `scheduler` to `dir`, from where the next start loads
-/// it.
+/// Atomically and durably writes the state of `scheduler` to `dir`. The next start in `dir` loads
+/// this state.
 ///
 /// # Errors
 /// Returns `Storage` if another process has locked the directory or an I/O operation fails. Also
-/// returns `Storage` if the directory already contains a scheduler, which is left untouched.
+/// returns `Storage` if the directory already contains a scheduler's data. That data is left
+/// untouched.
 pub fn create(fs: Arc<dyn Fs>, dir: &Path, scheduler: &Scheduler) -> Result<()> {
     let (locked, member_id) = (LockedDir::lock(Arc::clone(&fs), dir)?, Options::MEMBER_ID);
     if locked.is_new() && !Storage::is_initialized(&*fs, dir)? {
@@ -53,8 +54,8 @@ pub fn create(fs: Arc<dyn Fs>, dir: &Path, scheduler: &Scheduler) -> Result<()> 
 }
 
 /// Prepares `dir` for a member that was added to a group with
-/// [`Replicated::add_member`](crate::group::Replicated::add_member) and will receive a snapshot
-/// from the leader.
+/// [`Replicated::add_member`](crate::group::Replicated::add_member). The member will receive its
+/// state as a snapshot from the leader.
 ///
 /// # Errors
 /// Returns the same errors as [`create`].
@@ -72,7 +73,8 @@ pub fn create_joining(
     }
     let scheduler = Scheduler::new(cluster_id, api_mode);
     if !locked.is_new() {
-        // `create` fails here, with an error that names the directory's current owner.
+        // The directory is already in use, so `locked.create` fails. Call it for its error message,
+        // which names the directory's current owner.
         return Ok(locked.create(identity(&scheduler, member_id)).map(drop)?);
     }
     Storage::create_joining(fs, dir, &scheduler.snapshot(), SCHEDULER_LOG_BYTES)?;

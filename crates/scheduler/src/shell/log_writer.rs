@@ -1,7 +1,8 @@
 //! The `scheduler-log` thread, which performs the member's disk writes with group commit.
 //!
 //! While one fsync is in flight, the next batch accumulates. When the log grows too large, the
-//! thread replaces it with a snapshot. That delays only the requests that are waiting for the log.
+//! thread replaces it with a snapshot. Writing the snapshot delays only the requests that are
+//! waiting for the log.
 //!
 //! This thread also reloads the state from disk after the member loses leadership.
 
@@ -67,8 +68,8 @@ fn next(shared: &Shared) -> Result<Next> {
         let task = member.next_task(shared.now())?;
         let closing = *closing;
         if let Some(task) = task {
-            // Send the Raft messages first, so that the followers write in parallel with this
-            // member.
+            // Send the Raft messages first, so that the followers write to disk in parallel with
+            // this member.
             shared.flush_and_unlock(locked_state);
             return Ok(Next::Write(task));
         }

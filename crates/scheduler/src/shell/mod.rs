@@ -1,16 +1,16 @@
 //! The scheduler's shell: it holds the member's core behind a mutex and performs disk I/O on a
 //! dedicated thread.
 //!
-//! A request holds the mutex only while it calls the core, never during I/O. Its records join the
-//! batch that the log writer takes next. If the response depends on uncommitted records, the
-//! request waits for them after releasing the mutex.
+//! A request holds the mutex only while it calls the core, never during I/O. The request's records
+//! are added to the batch that the log writer will write next. If the response depends on
+//! uncommitted records, the request waits for them after releasing the mutex.
 //!
-//! Any thread that feeds the core an input also processes its output when releasing the mutex
-//! ([`Shared::flush_and_unlock`]). This sends Raft messages, wakes the log writer and releases
+//! Any thread that feeds the core an input also processes the core's output when releasing the
+//! mutex ([`Shared::flush_and_unlock`]). It sends Raft messages, wakes the log writer and releases
 //! waiting responses.
 //!
-//! Invariant: records appear in the batch in the order of the calls, because both happen under the
-//! same mutex.
+//! Invariant: records appear in the batch in the order of the calls that produced them, because a
+//! call and the appending of its records happen under the same mutex.
 
 mod create;
 mod log_writer;
@@ -48,29 +48,30 @@ pub struct Options {
     pub api_mode: ApiMode,
     /// Whether to accept an existing data directory whose API mode differs from `api_mode`.
     pub adopts_api_mode: bool,
-    /// This member's identity. The id is fixed at the first start. It must not be 0, which clients
-    /// treat as "no member".
+    /// This member's identity. The ID is fixed at the first start. It must not be 0, because
+    /// clients treat 0 as "no member".
     pub member: Member,
-    /// The random number generator for the cluster id at the first start, and for scheduling
-    /// tie-breaks.
+    /// The random number generator for the cluster ID at the first start, for election timeouts,
+    /// and for scheduling tie-breaks.
     pub rng: Rng,
     /// The log size in bytes above which the log is compacted into a snapshot.
     pub log_bytes: u64,
     /// The scheduling configuration.
     pub schedule: ScheduleConfig,
-    /// Overrides `schedule` with the persisted settings that were changed at runtime.
+    /// The function that overrides `schedule` with the persisted settings that were changed at
+    /// runtime.
     pub restore: Restore,
-    /// Whether to run id and TSO recovery against the stores before allocating ids or timestamps.
+    /// Whether to run ID and TSO recovery against the stores before allocating IDs or timestamps.
     pub recover_from_stores: bool,
     /// Sends Raft messages to the other members.
     pub transport: Transport,
 }
 
 impl Options {
-    /// The default id of the first member.
+    /// The default ID of the first member.
     const MEMBER_ID: u64 = 1;
 
-    /// Returns default options for a standalone scheduler that skips id and TSO recovery.
+    /// Returns default options for a standalone scheduler that skips ID and TSO recovery.
     pub fn new(api_mode: ApiMode, rng: Rng) -> Options {
         let member =
             Member { id: Options::MEMBER_ID, name: "tinykv".to_owned(), address: String::new() };
@@ -109,10 +110,10 @@ impl fmt::Debug for Options {
 pub struct Leadership {
     /// Whether this member is the leader and is serving requests.
     pub is_serving: bool,
-    /// The id of the current leader, if known.
+    /// The ID of the current leader, if known.
     pub leader: Option<u64>,
-    /// Whether the leader's address is known. A new member learns the leader's id before its
-    /// address.
+    /// Whether the leader's address is known. A new member learns the leader's ID before it learns
+    /// the leader's address.
     pub has_leader_address: bool,
 }
 
@@ -139,9 +140,9 @@ struct Directory {
 }
 
 impl Directory {
-    /// Updates `FORMAT` after a snapshot with `api_mode` has become durable. It only ever changes
-    /// from v1 to another mode, because a member that joined after the mode was chosen may still
-    /// receive an older snapshot.
+    /// Updates the API mode in `FORMAT` after a snapshot with `api_mode` has become durable. The
+    /// mode only ever changes from v1 to another mode, never back. A member that joined after the
+    /// mode was chosen may still receive an older snapshot that says v1.
     fn update_api_mode(&self, api_mode: ApiMode) -> engine::Result<()> {
         let mut data_dir = self.data_dir.lock().unwrap_or_else(PoisonError::into_inner);
         match data_dir.identity().api_mode == ApiMode::V1 && api_mode != ApiMode::V1 {
@@ -174,8 +175,8 @@ impl SchedulerHandle {
     /// scheduler is already serving when this returns.
     ///
     /// # Errors
-    /// Returns `Storage` if the directory is locked, belongs to something else, has a newer format
-    /// or is corrupt, or if an I/O operation fails.
+    /// Returns `Storage` if the directory is locked, does not belong to a scheduler, has a newer
+    /// format or is corrupt, or if an I/O operation fails.
     pub fn open(
         fs: Arc<dyn Fs>,
         clock: Arc<dyn Clock>,
@@ -188,7 +189,7 @@ impl SchedulerHandle {
             && Storage::is_initialized(&*fs, dir)?
         {
             // Either creation was interrupted just before writing FORMAT, or FORMAT was deleted.
-            // Never reinitialize here, since the files may hold the id and TSO windows of a live
+            // Never reinitialize here, since the files may hold the ID and TSO windows of a live
             // cluster.
             let (persisted, storage) = recover(fs, dir, options.log_bytes)?;
             if persisted.scheduler.api_mode() != options.api_mode && !options.adopts_api_mode {
@@ -267,7 +268,7 @@ impl SchedulerHandle {
         Ok(SchedulerHandle { inner: Arc::new(inner) })
     }
 
-    /// Returns the cluster id. It never changes and is never 0.
+    /// Returns the cluster ID. It never changes and is never 0.
     pub fn cluster_id(&self) -> ClusterId {
         self.inner.cluster_id
     }
@@ -277,13 +278,13 @@ impl SchedulerHandle {
         *self.inner.shared.api_mode.borrow()
     }
 
-    /// Subscribes to the API mode, which may change when the first store chooses one
+    /// Subscribes to changes of the API mode. The mode can change when the first store chooses it
     /// ([`Scheduler::choose_api_mode`]).
     pub fn api_modes(&self) -> watch::Receiver<ApiMode> {
         self.inner.shared.api_mode.subscribe()
     }
 
-    /// Returns this member's id. It never changes.
+    /// Returns this member's ID. It never changes.
     pub fn member_id(&self) -> u64 {
         self.inner.member_id
     }
@@ -296,7 +297,8 @@ impl SchedulerHandle {
     /// Checks that this member is the serving leader.
     ///
     /// # Errors
-    /// Returns `NotLeader` if it is not, and `Panicked` if an earlier request panicked.
+    /// Returns `NotLeader` if this member is not the serving leader, and `Panicked` if an earlier
+    /// request panicked.
     pub fn check_leader(&self) -> Result<()> {
         self.inspect(|member| if member.is_serving() { Ok(()) } else { Err(member.not_leader()) })?
     }
@@ -339,8 +341,8 @@ impl SchedulerHandle {
         result
     }
 
-    /// Records a new address reported by a member. Does nothing unless this member is the leader
-    /// and the other one is in the group.
+    /// Records the new address that member `member_id` has reported. Does nothing unless this
+    /// member is the leader and `member_id` is in the group.
     pub fn update_member_address(&self, member_id: u64, address: &str) {
         self.inner.shared.input(|member, _| {
             let known = member.state().members().get(&member_id).cloned();
@@ -363,11 +365,11 @@ impl SchedulerHandle {
         self.inner.shared.input(|member, now| member.report_snapshot(member_id, has_arrived, now));
     }
 
-    /// Runs a request against the [`Scheduler`] and returns its response once it is safe to send.
+    /// Runs a request against the [`Scheduler`] and returns the response once it is safe to send.
     ///
-    /// The call is made when the future is first polled. If the response depends only on durable
-    /// records, as it usually does, the future completes immediately. Dropping the future
-    /// afterwards does not undo the call.
+    /// `call` runs when the future is first polled. Most responses depend only on durable records,
+    /// and the future then completes immediately. Dropping the future after the first poll does not
+    /// undo the call.
     ///
     /// # Errors
     /// Returns any error from the call. Returns `NotLeader` if this member is not the leader or is
@@ -429,8 +431,9 @@ impl SchedulerHandle {
         response
     }
 
-    /// Like [`run`](SchedulerHandle::run), for calls that allocate ids or timestamps. During id and
-    /// TSO recovery ([`Scheduler::start_id_tso_recovery`]), it waits and retries the call.
+    /// Like [`run`](SchedulerHandle::run), for calls that allocate IDs or timestamps. If ID and TSO
+    /// recovery is in progress ([`Scheduler::start_id_tso_recovery`]), waits for it to finish and
+    /// then retries the call.
     ///
     /// # Errors
     /// Returns the same errors as `run`, except `Recovering`.
@@ -440,8 +443,8 @@ impl SchedulerHandle {
     ) -> Result<T> {
         loop {
             match self.run(&mut call).await {
-                Err(Error::Recovering { retry_after: again }) => {
-                    self.inner.shared.wait_for(again)?.wait().await?;
+                Err(Error::Recovering { retry_after }) => {
+                    self.inner.shared.wait_for(retry_after)?.wait().await?;
                 }
                 response => return response,
             }
@@ -456,8 +459,8 @@ impl SchedulerHandle {
         self.run_after_recovery(|scheduler, now| scheduler.tso(now, count)).await
     }
 
-    /// Takes the operator steps to push to region leaders, waiting until they are safe to send (see
-    /// [`Scheduler::take_dispatched_steps`]).
+    /// Takes the queued operator steps (see [`Scheduler::take_dispatched_steps`]). Waits until the
+    /// log records that the steps depend on are durable.
     ///
     /// # Errors
     /// Returns the same errors as `run`.
@@ -469,7 +472,7 @@ impl SchedulerHandle {
     /// this every [`TSO_UPDATE_INTERVAL`](types::limits::TSO_UPDATE_INTERVAL). Without ticks there
     /// is no scheduling, and some TSO requests have to wait for an fsync.
     ///
-    /// Returns any new outcome of id and TSO recovery, for the caller to log.
+    /// Returns any new outcome of ID and TSO recovery, for the caller to log.
     pub fn tick(&self) -> Option<RecoveryOutcome> {
         let mut outcome = None;
         self.inner.shared.input(|member, now| {
@@ -479,8 +482,8 @@ impl SchedulerHandle {
         outcome
     }
 
-    /// Returns a future that resolves once the scheduler has stopped, to either the fatal error or
-    /// `ShutDown`. The future does not keep the scheduler alive.
+    /// Returns a future that resolves once the scheduler has stopped. Its output is the fatal
+    /// error, or `ShutDown` after a clean shutdown. The future does not keep the scheduler alive.
     pub fn stopped(&self) -> impl Future<Output = Error> + Send + use<> {
         let shared = Arc::clone(&self.inner.shared);
         async move { shared.progress.stopped().await }
@@ -548,7 +551,8 @@ impl Shared {
         Now { monotonic: self.clock.monotonic(), wall_ms: self.clock.wall_ms() }
     }
 
-    /// Makes a call. Returns its result and the commit to wait for before the result is sent.
+    /// Runs `call` on the core. Returns the call's result and a `Wait` that must complete before
+    /// the result is sent.
     fn execute<T>(
         &self,
         call: impl FnOnce(&mut Replicated, Now) -> Result<(Result<T>, LogPosition)>,
@@ -563,8 +567,8 @@ impl Shared {
         Ok((response.expect("a successful call should have stored its result"), wait))
     }
 
-    /// The non-generic part of `execute`, so that it is compiled once instead of once per request
-    /// type. `call` stores its own result and returns the log position to wait for.
+    /// Implements the non-generic part of `execute`, which is thus compiled once instead of once
+    /// per request type. `call` stores its own result and returns the log position to wait for.
     fn step(
         &self,
         call: &mut dyn FnMut(&mut Replicated, Now) -> Result<LogPosition>,
@@ -582,14 +586,14 @@ impl Shared {
                 false => Err(locked_state.member.not_leader()),
             }
         });
-        // Flush even on error, because a rejected membership change may have queued preparatory
-        // work.
+        // Flush even on error. A rejected membership change may have queued preparatory work, such
+        // as converting the log to the group format.
         self.flush_and_unlock(locked_state);
         called
     }
 
     /// Feeds the core an input that has no response. Any error stops the scheduler. Does nothing if
-    /// it has already stopped.
+    /// the scheduler has already stopped.
     fn input(&self, input: impl FnOnce(&mut Replicated, Now) -> Result<()>) {
         let Ok(mut locked_state) = self.lock() else { return };
         if self.progress.check().is_err() || locked_state.closing {
@@ -601,8 +605,8 @@ impl Shared {
         }
     }
 
-    /// Returns a `Wait` for the log to be committed up to `position`, or `NotLeader` if this member
-    /// is not serving.
+    /// Returns a `Wait` that completes once the log is committed up to `position`. Returns
+    /// `NotLeader` if this member is not serving.
     fn wait_for(&self, position: LogPosition) -> Result<Wait> {
         let locked_state = self.lock()?;
         match locked_state.member.is_serving() {
@@ -620,8 +624,8 @@ impl Shared {
             (self.transport)(messages);
         }
         if member.needs_reload() {
-            // The waiting requests may or may not commit, so fail them all. Do so under the mutex,
-            // before any request can start waiting on the reloaded state.
+            // The waiting requests may or may not commit, so fail them all. This must happen under
+            // the mutex, so that it cannot fail a request that starts waiting after the reload.
             self.progress.fail(&member.not_leader());
         }
         let (is_serving, leader, members) =
@@ -644,8 +648,8 @@ impl Shared {
         self.progress.advance(committed);
     }
 
-    /// Locks the core. Once a call has panicked while holding the mutex, the state may be
-    /// inconsistent, so this stops the scheduler and always fails.
+    /// Locks the core. If a call has panicked while holding the mutex, the state may be
+    /// inconsistent. In that case this stops the scheduler and returns `Panicked`.
     fn lock(&self) -> Result<MutexGuard<'_, LockedState>> {
         self.locked_state.lock().map_err(|_| {
             self.progress.stop(&Error::Panicked);
@@ -679,8 +683,8 @@ fn rebuild_state(dir: &Path, found: Recovered) -> Result<(PersistedState, Storag
     Ok((PersistedState { scheduler, group }, storage))
 }
 
-/// Generates a cluster id as PD does, from the Unix time in seconds and 32 random bits. It is
-/// unique without coordination and never 0.
+/// Generates a cluster ID as PD does, from the Unix time in seconds and 32 random bits. The ID is
+/// unique without coordination and is never 0.
 fn generate_cluster_id(clock: &dyn Clock, rng: &mut Rng) -> ClusterId {
     let seconds = clock.wall().as_secs() & u64::from(u32::MAX);
     ClusterId((seconds << 32 | rng.range(0..=u64::from(u32::MAX))).max(1))

@@ -1,9 +1,9 @@
 //! Tracks the durable log position and the requests that wait for it. With several members,
 //! "durable" means committed.
 //!
-//! This is on the path of every request, so checking a position costs a single atomic load. Only
-//! requests whose position is not yet durable take the lock and wait. Each fsync wakes exactly the
-//! requests that it covers.
+//! Every request checks the durable position, so the check is a single atomic load. Only requests
+//! whose position is not yet durable take the lock and wait. Each fsync wakes exactly the requests
+//! whose records it made durable.
 
 use std::{
     collections::BTreeMap,
@@ -21,8 +21,8 @@ use crate::{Error, LogPosition, Result};
 #[derive(Debug)]
 pub(super) struct Progress {
     durable: AtomicU64,
-    /// The waiting requests, keyed by log position. Bounded by the server's request admission
-    /// limit.
+    /// The waiting requests, keyed by log position. Their number is bounded by the server's request
+    /// admission limit.
     waiting: Mutex<BTreeMap<LogPosition, Vec<oneshot::Sender<Result<()>>>>>,
     stopped: watch::Sender<Option<Error>>,
 }
@@ -104,7 +104,7 @@ impl Progress {
         }
     }
 
-    /// Returns the cause as an error if the scheduler has stopped.
+    /// If the scheduler has stopped, returns the reason as an error.
     pub(super) fn check(&self) -> Result<()> {
         match &*self.stopped.borrow() {
             Some(cause) => Err(cause.clone()),

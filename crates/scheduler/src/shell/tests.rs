@@ -30,7 +30,7 @@ impl TestEnv {
     }
 
     /// Blocks fsyncs until the returned guard is dropped. If a test fails, the guard is dropped
-    /// before the scheduler, whose shutdown would otherwise hang.
+    /// before the scheduler, so that the scheduler's shutdown does not hang on a blocked fsync.
     fn hold_syncs(&self) -> Gate<'_> {
         self.fs.hold_syncs();
         Gate(&self.fs)
@@ -190,7 +190,7 @@ fn ticks_extend_tso_window_in_advance() {
     for _ in 0..200 {
         env.clock.advance(Duration::from_millis(50));
         handle.tick();
-        // Once this write is durable, so is everything that the tick recorded.
+        // Once this write is durable, all records from the tick are durable too.
         let config = ClusterConfig { max_peer_count: 1 + env.fs.syncs() as u32 };
         block_on(handle.run(|s, _| s.put_cluster_config(config))).unwrap();
         let gate = env.hold_syncs();

@@ -13,8 +13,8 @@ use types::{
 use super::{Batch, Write};
 use crate::{LogPosition, Record};
 
-/// The format of a member's files. The discriminant is the version byte of every checksummed frame
-/// in them.
+/// The format of a member's files. The discriminant is stored as the version byte of every
+/// checksummed frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FileFormat {
     /// A log of record batches, all of which are committed.
@@ -73,7 +73,7 @@ pub(super) fn encode_batch(batch: Batch) -> Vec<u8> {
     FileFormat::Standalone.record(&payload)
 }
 
-/// Encodes a group member's write. `before` is the number of writes that precede it in the log.
+/// Encodes a group member's write. `before` is the number of earlier writes in the log.
 pub(super) fn encode_write(before: u64, write: &Write) -> Vec<u8> {
     let Write { hard_state: HardState { term, vote, commit }, entries } = write;
     let mut payload = Writer::new();
@@ -189,7 +189,8 @@ fn get_record(payload: &mut Reader<'_>) -> Result<Record, DecodeError> {
 
 /// The result of replaying a log file.
 pub(super) struct Replayed {
-    /// The offset of the last intact batch or write, or of the header if there is none.
+    /// The offset of the last intact batch or write. If the log has none, this is the offset of the
+    /// header.
     pub(super) last: u64,
     /// The length of the intact part of the log in bytes.
     pub(super) len: u64,
@@ -202,8 +203,8 @@ pub(super) struct Replayed {
     pub(super) entries: Vec<Entry>,
 }
 
-/// Replays a log file, stopping at a torn tail. For a standalone member, its records are appended
-/// to `snapshot.records`.
+/// Replays a log file, stopping at a torn tail. For a standalone member, the log's records are
+/// appended to `snapshot.records`.
 pub(super) fn replay(bytes: &[u8], path: &Path, snapshot: &mut Snapshot) -> Result<Replayed> {
     let form = snapshot.form();
     let header = encode_log_header(form, snapshot.sequence, snapshot.position);
@@ -303,8 +304,8 @@ impl Replayed {
     }
 }
 
-/// Searches for an intact batch or write that was appended after the corrupt one, and returns its
-/// offset in `bytes`.
+/// Searches `bytes`, which starts with a corrupt batch or write, for an intact batch or write that
+/// was appended later. Returns its offset in `bytes`.
 fn find_later(bytes: &[u8], form: FileFormat, before: u64) -> Option<usize> {
     (1..bytes.len()).find(|&distance| {
         // Run the cheap checks first, so that the checksum is computed for very few offsets.

@@ -1,8 +1,8 @@
 //! Log and snapshot tests, covering the encoding, torn writes, corruption, log rotation and I/O
 //! errors.
 //!
-//! Each rule has its own test here. `tests/it/crash.rs` tests the core and storage together under
-//! thousands of random crashes.
+//! Each test here checks one behaviour of the storage layer. `tests/it/crash.rs` tests the core and
+//! storage together under thousands of random crashes.
 
 use runtime::{Rng, sim::SimFs};
 use types::{ApiMode, ClusterId};
@@ -87,11 +87,11 @@ fn appended_batches_survive_crash() {
     let (sim, _, _) = three_batches();
     for seed in 0..100 {
         let fs: Arc<dyn Fs> = Arc::new(sim.crash(&mut Rng::new(seed)));
-        let Recovered { records: found, position, truncated_bytes: cut, mut storage, group } =
+        let Recovered { records: found, position, truncated_bytes, mut storage, group } =
             open(&fs).unwrap();
         assert_eq!(group, None);
         assert_eq!(found, [vec![CREATED], records(2..=5)].concat());
-        assert_eq!((position, cut), (LogPosition(5), 0));
+        assert_eq!((position, truncated_bytes), (LogPosition(5), 0));
         append(&mut storage, [6]).unwrap();
         assert_eq!(open(&fs).unwrap().position, LogPosition(6));
     }
@@ -123,7 +123,8 @@ fn torn_last_batch_is_truncated_at_any_offset() {
 
 #[test]
 fn truncation_is_durable_before_next_append() {
-    // Otherwise, a crash could bring the torn bytes back after newly appended batches.
+    // If the truncation were not durable, a crash could bring the torn bytes back behind newly
+    // appended batches.
     let (sim, fs, _) = three_batches();
     fs.open(&log_path())
         .unwrap()
@@ -140,7 +141,8 @@ fn truncation_is_durable_before_next_append() {
 #[test]
 fn replayed_data_survives_next_crash() {
     // A process that is killed before its fsync, or whose fsync fails, leaves data in the page
-    // cache. The next start serves requests based on that data, so it must make it durable.
+    // cache. The next process serves requests based on that data, so it must first make the data
+    // durable.
     for is_killed in [false, true] {
         let (sim, fs, _) = three_batches();
         if is_killed {
@@ -171,7 +173,7 @@ fn corruption_before_last_batch_reports_file_and_offset() {
         let fs: Arc<dyn Fs> = Arc::new(sim);
         let error = message(open(&fs));
         let offset = ends.iter().rfind(|&&end| end as usize * 8 <= bit).copied().unwrap_or(0);
-        let expected = format!("/s/LOG-1 is damaged: at offset {offset}: ");
+        let expected = format!("/s/LOG-1 is corrupt: at offset {offset}: ");
         assert!(error.starts_with(&expected), "bit {bit}: {error}");
         assert_eq!(sim_len(&fs), ends[3], "a corrupt log should not be truncated");
     }
@@ -190,7 +192,7 @@ fn corrupt_snapshot_is_rejected() {
         let sim = sim.crash(&mut Rng::new(0));
         sim.flip_bit(&path, bit).unwrap();
         let error = message(open(&(Arc::new(sim) as Arc<dyn Fs>)));
-        assert!(error.starts_with("/s/SNAPSHOT is damaged: at offset 0: "), "{error}");
+        assert!(error.starts_with("/s/SNAPSHOT is corrupt: at offset 0: "), "{error}");
     }
 }
 
@@ -199,7 +201,7 @@ fn missing_file_is_reported_as_corruption() {
     for name in ["SNAPSHOT", "LOG-1"] {
         let (_, fs, _) = three_batches();
         fs.remove(&dir().join(name)).unwrap();
-        assert_eq!(message(open(&fs)), format!("/s/{name} is damaged: the file is missing"));
+        assert_eq!(message(open(&fs)), format!("/s/{name} is corrupt: the file is missing"));
     }
 }
 
@@ -312,9 +314,10 @@ fn any_write_error_poisons_storage() {
 
 #[test]
 fn record_containing_encoded_batch_does_not_break_recovery() {
-    // A service id is arbitrary bytes and may look like an encoded batch. Inside a torn batch, it
-    // could be mistaken for later intact data. At worst the scheduler would fail to start, and an
-    // embedded batch with an earlier or equal position must not even cause that.
+    // A service ID can hold arbitrary bytes, including an encoded batch. If the surrounding batch
+    // is torn, recovery could mistake the embedded batch for intact data that was appended later,
+    // and the scheduler would fail to start. This must not happen if the embedded batch's position
+    // is at or before the torn batch's position.
     for position in [2, 5] {
         let (_, fs, ends) = three_batches();
         let mut storage = open(&fs).unwrap().storage;
@@ -372,8 +375,9 @@ mod group {
             let bytes = fs.read(&dir().join(name)).unwrap().unwrap();
             bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
-        // The fields are the length, checksum and version, the payload type and sequence number,
-        // the Raft index, term and membership, the position and count, and the records.
+        // The snapshot frame starts with a length, checksum and version. Its payload has a type and
+        // sequence number, the Raft index, term and membership, a position and count, and the
+        // records. `S` matches any checksum digit.
         let snapshot = "00000066 SSSSSSSS 02  01 0000000000000002 0000000000000005 0000000000000002 00000001 \
              0000000000000001 00000000 00000001 0000000000000008 00000000 00 0000000000000007 \
              0000000000000002 0000000a 01 0000000000000007 00 00000009 07 0000000000000009";

@@ -1,5 +1,5 @@
-//! Fuzzes the scheduler with random heartbeats and admin requests. Checks that it never panics and
-//! that every operator step it sends is valid.
+//! Fuzzes the scheduler with random heartbeats and admin requests. Checks that the scheduler never
+//! panics and sends only valid operator steps.
 //!
 //! `SCHEDULER_ARBITRARY_STEPS` sets the number of requests.
 
@@ -86,7 +86,7 @@ impl World {
             16 => self.settings(),
             17 => {
                 let id = StoreId(self.rng.range(0..=STORES));
-                // Errors are expected for random store ids.
+                // Errors are expected for random store IDs.
                 let _ = match self.rng.range(0..8) {
                     0 => self.scheduler.remove_store(id).map(drop),
                     1..=3 => self.scheduler.restore_store(id).map(drop),
@@ -117,8 +117,8 @@ impl World {
         Now { monotonic: self.now, wall_ms: self.now.as_millis() as u64 }
     }
 
-    /// Returns a random region heartbeat, either a mutation of a cached region or an entirely new
-    /// one.
+    /// Returns a random region heartbeat. It describes either a mutation of a cached region or an
+    /// entirely new region.
     fn report(&mut self) -> RegionInfo {
         let rng = &mut self.rng;
         let id = RegionId(rng.range(0..8));
@@ -194,7 +194,7 @@ impl World {
             store_add_limit: rng.range(0..4) as usize,
             ..ScheduleConfig::default()
         };
-        // A replica count of 0 is rejected.
+        // Ignore the result, because a replica count of 0 is rejected.
         let _ = self.scheduler.put_cluster_config(ClusterConfig { max_peer_count });
         self.scheduler.set_schedule_config(config);
     }
@@ -226,7 +226,7 @@ fn random_peer(rng: &mut Rng) -> Peer {
         PeerRole::DemotingVoter,
     ];
     let store = rng.range(1..=STORES + 1);
-    // Sometimes use a different peer id on the same store, as after a peer was replaced.
+    // Sometimes use a different peer ID on the same store, as after a peer was replaced.
     let id = if rng.chance(0.2) { 20 + store } else { 10 + store };
     Peer { id: PeerId(id), store_id: StoreId(store), role: roles[rng.range(0..6) as usize] }
 }

@@ -1,10 +1,10 @@
-//! Power failure tests. They check that acknowledged writes survive, ids are never reused, and
+//! Power failure tests. They check that acknowledged writes survive, IDs are never reused, and
 //! timestamps never regress.
 //!
 //! The core and storage run as in production, with one fsync per batch of requests, on a simulated
-//! disk. The first test cuts the power after a random disk operation, and the second after every
-//! operation in turn. Whether each unsynced sector and directory entry survives is chosen at
-//! random. The wall clock keeps jumping in both directions.
+//! disk. The first test cuts the power after a random number of disk operations. The second test
+//! tries a power cut after each disk operation. In a crash, each unsynced sector and directory
+//! entry survives or is lost at random. The wall clock keeps jumping in both directions.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
@@ -91,8 +91,8 @@ struct Member {
     issued: u64,
 }
 
-/// The values that clients have observed. Each one only increases, so the recovered state must be
-/// at least as large.
+/// The values that clients have observed. These values only increase, so each recovered value must
+/// be at least as large as the observed one.
 #[derive(Clone, Debug, Default)]
 struct Observed {
     timestamp: TimeStamp,
@@ -136,8 +136,8 @@ impl Member {
         }
     }
 
-    /// Returns a member with the same disk and observed state, to be crashed again with a different
-    /// outcome.
+    /// Returns a copy of the member with the same disk and observed state. Each copy can be crashed
+    /// with a different random outcome.
     fn copy(&self) -> Member {
         let placeholder = Member::create(self.log_bytes);
         Member { disk: self.disk.clone(), observed: self.observed.clone(), ..placeholder }
@@ -191,8 +191,8 @@ impl Member {
         };
     }
 
-    /// Runs a random request. Returns the log position that its response depends on, and what the
-    /// client will observe.
+    /// Runs a random request. Returns the log position that the response depends on, and a callback
+    /// that records what the client observes.
     fn request(&mut self, rng: &mut Rng) -> Option<(LogPosition, Observation)> {
         fn on_release<T>(
             response: Response<T>,
@@ -285,17 +285,17 @@ impl Member {
         coverage.cuts += 1;
         let disk = self.disk.crash(rng);
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
-        let Recovered { storage, records, position, truncated_bytes: cut, .. } =
+        let Recovered { storage, records, position, truncated_bytes, .. } =
             Storage::open(fs, dir(), self.log_bytes)
                 .expect("a power failure should not corrupt the log");
-        coverage.torn += u64::from(cut > 0);
+        coverage.torn += u64::from(truncated_bytes > 0);
         let scheduler = Scheduler::recover(records, position).unwrap();
         check(&scheduler, &self.observed);
         Member { disk, scheduler, storage, durable: position, ..self }
     }
 }
 
-/// Checks the recovered state against the observed state. Ids and timestamps are checked by later
+/// Checks the recovered state against the observed state. IDs and timestamps are checked by later
 /// allocations instead.
 fn check(scheduler: &Scheduler, observed: &Observed) {
     assert_eq!(scheduler.cluster_id(), ClusterId(7));

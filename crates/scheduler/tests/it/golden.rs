@@ -1,13 +1,14 @@
 //! Golden script tests for the scheduler core. The scripts show each request, its response and the
-//! records that it wrote.
+//! records that the request wrote.
 //!
-//! Each file under `tests/golden` tests one property, which is stated on its first line. To
+//! Each file under `tests/golden` tests one property, which is stated on the file's first line. To
 //! regenerate the expected output, run
 //! `UPDATE_GOLDENFILES=1 cargo test -p scheduler --test it golden::`. Commit only differences that
 //! you can explain.
 //!
 //! A record is printed as `@position record`. A response that must wait for the log is marked with
-//! `(after @position)`. The log is fsynced after every command, except between `hold` and `sync`.
+//! `(after @position)`. The log is fsynced after every command, except between the commands `hold`
+//! and `sync`.
 
 use std::{error::Error, fmt::Write as _, fs, sync::Arc, time::Duration};
 
@@ -40,10 +41,10 @@ enum Command {
     },
     /// Runs one scheduler tick.
     Tick,
-    /// Allocates ids. Example: id 5
+    /// Allocates IDs. Example: id 5
     Id(Option<u32>),
-    /// Bootstraps the cluster with a store and regions split at the given key. Example: bootstrap 1
-    /// split=m api=v1
+    /// Bootstraps the cluster with one store. `split` creates two initial regions that meet at the
+    /// given key. Example: bootstrap 1 split=m api=v1
     Bootstrap {
         store: u64,
         #[arg(key)]
@@ -106,9 +107,9 @@ enum Command {
     },
     /// Prints the region that contains a key. Example: find k
     Find(String),
-    /// Prints the region before the one that contains a key. Example: prev k
+    /// Prints the region that precedes the region containing a key. Example: prev k
     Prev(String),
-    /// Prints the region with the given id. Example: get_region 1
+    /// Prints the region with the given ID. Example: get_region 1
     GetRegion(u64),
     /// Lists the regions in a key range. Example: regions start=a end=m limit=2
     Regions {
@@ -156,7 +157,7 @@ enum Command {
     },
     /// Prints a region's operator. Example: operator 1
     Operator(u64),
-    /// Checks a request's cluster id. Example: check_cluster 8
+    /// Checks a request's cluster ID. Example: check_cluster 8
     CheckCluster(u64),
     /// Stalls the disk, so that new records do not become durable.
     Hold,
@@ -492,7 +493,8 @@ impl World {
     }
 }
 
-/// `11@1/12@2`: peers and their stores.
+/// A list of voters. Scripts write each peer as `PEER_ID@STORE_ID` and separate peers with slashes,
+/// as in `11@1/12@2`.
 #[derive(Clone, Default)]
 struct Peers(Vec<Peer>);
 

@@ -1,14 +1,14 @@
 //! Golden script tests for replicated schedulers, covering leadership, membership changes and when
 //! responses are released.
 //!
-//! Each file under `tests/golden/group` tests one property, which is stated on its first line. To
-//! regenerate the expected output, run
+//! Each file under `tests/golden/group` tests one property, which is stated on the file's first
+//! line. To regenerate the expected output, run
 //! `UPDATE_GOLDENFILES=1 cargo test -p scheduler --test it group::`. Commit only differences that
 //! you can explain.
 //!
-//! Members are numbered from 1. After each command, messages are delivered and disk writes are
-//! performed until the group is idle, except where the script has blocked them. A delayed response
-//! is printed under the command that releases it.
+//! Members are numbered from 1. After each command, the runner delivers messages and performs disk
+//! writes until the group is idle. A script can block messages with `cut` and disk writes with
+//! `hold`. A delayed response is printed under the command that releases it.
 
 mod machine;
 
@@ -56,18 +56,19 @@ enum Command {
     Start(usize),
     /// Requests a timestamp from a member. Example: tso 1
     Tso(usize),
-    /// Requests an id from a member. Example: id 1
+    /// Requests an ID from a member. Example: id 1
     Id(usize),
-    /// Bootstraps the cluster through a member, with a store at the first feature level. Example:
+    /// Asks a member to bootstrap the cluster with a store at the first feature level. Example:
     /// bootstrap 1
     Bootstrap(usize),
-    /// Writes a word to the replicated settings through a member. Example: note 1 hello
+    /// Asks a member to write a word to the replicated settings. Example: note 1 hello
     Note { member: usize, word: String },
-    /// Reads the stored word through a member. Example: read 1
+    /// Asks a member to read the word that `note` wrote. Example: read 1
     Read(usize),
-    /// Adds a new machine to the group through a member. Example: add 1
+    /// Asks a member to add a new machine to the group. Example: add 1
     Add(usize),
-    /// Wipes a machine's disk and rejoins it through a member. Example: renew 1 3
+    /// Wipes the disk of `machine`, and asks `member` to add that machine to the group again.
+    /// Example: renew 1 3
     Renew { member: usize, machine: usize },
     /// Asks `member` to remove `other` from the group. Example: remove 1 2
     Remove { member: usize, other: usize },
@@ -81,7 +82,7 @@ struct World {
     rng: Rng,
     time: Duration,
     machines: Vec<Machine>,
-    /// The id of the current or most recent member on each machine.
+    /// The ID of the current or most recent member on each machine.
     ids: Vec<u64>,
     cut: BTreeSet<usize>,
     held: BTreeSet<usize>,
@@ -124,7 +125,7 @@ impl World {
         self.machines[machine].process.as_mut().map(|process| &mut process.core)
     }
 
-    /// Adds a new machine to the group through machine `via`.
+    /// Adds a new machine to the group by sending the request to machine `via`.
     fn add(&mut self, via: usize) {
         self.add_machine(via, self.machines.len() + 1);
     }
@@ -213,7 +214,7 @@ impl World {
         }
     }
 
-    /// Performs a machine's next disk write or reload. Returns whether there was one.
+    /// Performs a machine's next disk write or reload. Returns whether there was anything to do.
     fn write(&mut self, machine: usize) -> bool {
         let now = self.machines[machine].now(self.time);
         let is_held = self.held.contains(&machine);
@@ -377,7 +378,8 @@ impl Runner for World {
     }
 }
 
-/// Formats a timestamp as the seconds since the start of the script and the logical counter.
+/// Formats a timestamp as its physical part, in seconds since the start of the script, followed by
+/// its logical counter.
 fn format_timestamp(ts: TimeStamp) -> String {
     let ms = ts.physical_ms() - BEGIN_MS;
     format!("timestamp {}.{:03} s, {}", ms / 1000, ms % 1000, ts.logical())

@@ -1,5 +1,5 @@
-//! The scheduler's integration tests, built as one binary: the TinyKV course tests, golden scripts,
-//! and randomized request and crash tests.
+//! The scheduler's integration tests, built as one binary. They comprise the tests from PingCAP's
+//! TinyKV course, golden scripts, and randomized request and crash tests.
 #![expect(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
 
 mod arbitrary;

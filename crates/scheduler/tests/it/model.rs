@@ -1,7 +1,7 @@
 //! Compares the scheduler with a simple list-based reference model under random requests.
 //!
 //! Every response and error is compared. At random points, the scheduler is restarted from a
-//! snapshot and the records written since. Apart from skipped ids and timestamps and lost heartbeat
+//! snapshot and the records written since. Apart from skipped IDs and timestamps and lost heartbeat
 //! statistics, the restart must not be observable.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -59,7 +59,8 @@ struct Model {
     stores: Vec<Store>,
     regions: Vec<RegionInfo>,
     gc: u64,
-    /// The service id, safe point and expiry time in Unix seconds of each service safe point.
+    /// The service safe points, each as a service ID, a timestamp and an expiry time in Unix
+    /// seconds.
     services: Vec<(Vec<u8>, u64, u64)>,
     id: u64,
     timestamp: TimeStamp,

@@ -1,18 +1,18 @@
 //! Golden script tests for scheduling. Each script describes a small cluster and shows the
 //! scheduler's decisions.
 //!
-//! Each file under `tests/golden/placement` tests one property, which is stated on its first line.
-//! To regenerate the expected output, run
+//! Each file under `tests/golden/placement` tests one property, which is stated on the file's first
+//! line. To regenerate the expected output, run
 //! `UPDATE_GOLDENFILES=1 cargo test -p scheduler --test it placement::`. Commit only differences
 //! that you can explain.
 //!
-//! A peer is written as its store id with an optional suffix: `1*` is the leader, `4l` a learner,
-//! `4i` an incoming voter and `4d` a demoting voter. The output prefixes the peer id, as in
+//! A peer is written as its store ID with an optional suffix: `1*` is the leader, `4l` a learner,
+//! `4i` an incoming voter and `4d` a demoting voter. In the output, the peer ID comes first, as in
 //! `11@1*`. The initial peers of region 1 are `11@1`, `12@2` and so on, and `new@4` is a peer that
-//! has no id yet.
+//! has no ID yet.
 //!
-//! The scheduler only runs when a script tells it to. `check` and `balance` print one decision
-//! without changing anything, and `run` advances time with the scheduling loop running.
+//! The scheduling loop runs only when a script requests it. `check` and `balance` print one
+//! decision without changing anything, and `run` advances time with the scheduling loop running.
 
 mod harness;
 mod notation;
@@ -34,8 +34,8 @@ use notation::{
 enum Command {
     /// Registers a range of healthy stores. Example: stores 1-4
     Stores(String),
-    /// Sets a store's metadata, statistics and overridden load, with the weight in MiB. Example:
-    /// store 4 weight=160 labels=zone=a
+    /// Sets a store's metadata and statistics. `weight` (in MiB) and `leaders` override the store's
+    /// computed load. Example: store 4 weight=160 labels=zone=a
     Store {
         id: u64,
         #[arg(key)]
@@ -107,8 +107,8 @@ enum Command {
     /// Advances time by the given seconds and sends heartbeats, without running the scheduling
     /// loop. Example: pass 40
     Pass(u64),
-    /// Runs the scheduling loop for the given seconds and prints the steps that it sends. Example:
-    /// run 30
+    /// Runs the scheduling loop for the given number of seconds and prints the dispatched steps.
+    /// Example: run 30
     Run(f64),
     /// Prints the checkers' decision for one region, or for all regions. Example: check 1
     Check(Option<u64>),
@@ -118,9 +118,9 @@ enum Command {
     Filters,
     /// Resends a region's heartbeat. Example: report 1
     Report(u64),
-    /// Executes the last step sent to a region and sends its heartbeat. Example: do 1
+    /// Executes the last step sent to a region, then sends the region's heartbeat. Example: do 1
     Do(u64),
-    /// Executes steps on all regions until none are left. New peers catch up immediately.
+    /// Executes steps on all regions until no steps are left. New peers catch up immediately.
     DoAll,
     /// Stops a region's periodic heartbeats. Example: mute 1
     Mute(u64),
@@ -162,7 +162,7 @@ enum Command {
     ListRegions,
     /// Prints the lowest store version.
     OldestVersion,
-    /// Allocates ids for a region split. Example: ask_split 1 count=2
+    /// Allocates IDs for a region split. Example: ask_split 1 count=2
     AskSplit {
         region: u64,
         #[arg(key)]

@@ -1,16 +1,17 @@
-//! The tests of the TinyKV course's project 3C, with the course's names and expectations. Where the
-//! course description gives no inputs, they are derived from the expected results.
+//! The tests of project 3C (the scheduler) in PingCAP's TinyKV course, with the course's test names
+//! and expectations. Where the course description gives no test inputs, the inputs are derived from
+//! the expected results.
 //!
-//! This scheduler differs from the course's in the following ways:
-//! - Ids start at 1, since 0 is invalid. Sizes are in bytes, and a region counts as at least 1 MiB
+//! This scheduler differs from the course's scheduler in the following ways:
+//! - IDs start at 1, since 0 is invalid. Sizes are in bytes, and a region counts as at least 1 MiB
 //!   for balancing. A region has at least one peer.
-//! - By default, a peer is moved by adding a learner and swapping it with the old peer once it has
-//!   caught up. The course adds a voter and then removes the old one. The four balancing tests
-//!   therefore use the [`Direct`](ChangeStyle::Direct) style.
-//! - Replicas on a down store are eventually replaced. In the course they are not.
-//! - An operator step is returned by the heartbeat call, whereas the course sends it on a stream
-//!   bound to the store. The concurrency test therefore sends 2000 heartbeats from 8 threads and
-//!   checks that only region 1's leader, on store 1, receives a step.
+//! - By default, a peer is moved by adding a learner, waiting for the learner to catch up, and
+//!   swapping it with the old peer. The course adds a voter and then removes the old peer. The four
+//!   balancing tests therefore use the [`Direct`](ChangeStyle::Direct) style.
+//! - Replicas on a down store are eventually replaced. The course never replaces them.
+//! - An operator step is returned by the heartbeat call, whereas the course sends the step on a
+//!   stream bound to the store. The concurrency test therefore sends 2000 heartbeats from 8 threads
+//!   and checks that only region 1's leader, on store 1, receives a step.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, thread, time::Duration};
 
@@ -77,8 +78,8 @@ fn assert_stale(scheduler: &mut Scheduler, region: &RegionInfo) {
     assert!(matches!(error, Error::StaleRegion { .. }), "{error}");
 }
 
-/// Checks that the region cache contains exactly `regions`, by id, by key and in the per-store
-/// counts.
+/// Checks that the region cache contains exactly `regions`. Verifies lookups by ID, lookups by key,
+/// and the per-store counts.
 fn check(scheduler: &Scheduler, regions: &[RegionInfo]) {
     assert_eq!(scheduler.region_count().unwrap().value, regions.len());
     let mut counts: BTreeMap<StoreId, StoreRegions> = BTreeMap::new();
@@ -109,8 +110,8 @@ fn check(scheduler: &Scheduler, regions: &[RegionInfo]) {
     }
 }
 
-/// Sends heartbeats for three regions in turn, first unchanged and then modified by `change`.
-/// Checks the cache after each heartbeat.
+/// Sends two heartbeats for each of three regions: the original, and a version modified by
+/// `change`. Checks the cache after each heartbeat.
 fn changed_regions(change: impl Fn(&mut RegionInfo)) {
     let mut scheduler = cluster(3);
     let mut regions = regions(3, 3);
@@ -123,8 +124,8 @@ fn changed_regions(change: impl Fn(&mut RegionInfo)) {
     }
 }
 
-/// Like `changed_regions`, but expects each modified heartbeat to be rejected as stale and to leave
-/// the cache unchanged.
+/// Like `check_change_is_accepted`, but expects each modified heartbeat to be rejected as stale and
+/// to leave the cache unchanged.
 fn stale_regions(change: impl Fn(&mut RegionInfo)) {
     let mut scheduler = cluster(3);
     let regions = regions(3, 3);
@@ -307,8 +308,8 @@ fn test_heartbeat_split_3c() {
     heartbeat(&mut scheduler, &whole);
     assert_eq!(by_key(&scheduler, "foo"), Some(whole));
 
-    // The new region takes the left half and reports first, so the right half is missing until its
-    // own heartbeat.
+    // The new region takes the left half and reports first. The right half is missing from the
+    // cache until the parent region sends its next heartbeat.
     let (left, right) = (region(2, "", "m", 1), region(1, "m", "", 2));
     heartbeat(&mut scheduler, &left);
     assert_eq!(by_key(&scheduler, "a"), Some(left.clone()));
@@ -316,7 +317,8 @@ fn test_heartbeat_split_3c() {
     heartbeat(&mut scheduler, &right);
     assert_eq!(by_key(&scheduler, "z"), Some(right));
 
-    // In the next split the parent reports first, so the new region is missing until its heartbeat.
+    // In the next split the parent reports first. The new region is missing from the cache until it
+    // sends its own heartbeat.
     let (middle, right) = (region(3, "m", "q", 1), region(1, "q", "", 3));
     heartbeat(&mut scheduler, &right);
     assert_eq!(by_key(&scheduler, "z"), Some(right));
@@ -326,7 +328,7 @@ fn test_heartbeat_split_3c() {
     assert_eq!(by_key(&scheduler, "n"), Some(middle));
 }
 
-/// Splits each region in two. The left half gets a new region id.
+/// Splits each region in two. The left half gets a new region ID.
 fn split(regions: &[RegionInfo], next_id: &mut u64) -> Vec<RegionInfo> {
     let mut halves = Vec::new();
     for region in regions {
@@ -347,7 +349,7 @@ fn split(regions: &[RegionInfo], next_id: &mut u64) -> Vec<RegionInfo> {
     halves
 }
 
-/// Merges each pair of adjacent regions into the left one.
+/// Merges each pair of adjacent regions into the left region of the pair.
 fn merge(regions: &[RegionInfo]) -> Vec<RegionInfo> {
     let merged = |pair: &[RegionInfo]| {
         let mut merged = pair[0].clone();
@@ -523,7 +525,7 @@ impl Mock {
         regions.iter().for_each(|region| heartbeat(&mut self.scheduler, region));
     }
 
-    /// Adds a 10 MiB region with peers on `stores` and its leader on the first one.
+    /// Adds a 10 MiB region with peers on `stores`. The leader is on the first store.
     fn add_leader_region(&mut self, id: u64, stores: &[u64]) -> RegionInfo {
         let peers: Vec<Peer> = stores.iter().map(|&store| peer(10 * id + store, store)).collect();
         let leader = Some(peers[0]);
@@ -578,7 +580,7 @@ fn test_replicas_1_3c() {
     mock.add_leader_region(1, &[4]);
     check_transfer_peer_with_leader_transfer(mock.schedule(), 4, 1);
 
-    // The least loaded store is offline, so the next one receives the peer.
+    // The least loaded store is offline, so the second least loaded store receives the peer.
     mock.set_store_offline(1);
     mock.update_region_count(2, 6);
     check_transfer_peer_with_leader_transfer(mock.schedule(), 4, 2);
@@ -646,7 +648,8 @@ fn test_replace_pending_region_3c() {
     for (store, regions) in [(1, 16), (2, 7), (3, 15), (4, 10)] {
         mock.add_region_store(store, regions);
     }
-    // Store 1 is the most loaded. Of its three regions, the one with a pending peer there is moved.
+    // Store 1 is the most loaded store. Of its three regions, the balancer moves the region whose
+    // peer on store 1 is pending.
     mock.add_leader_region(1, &[1, 2, 3]);
     mock.add_leader_region(2, &[1, 2, 3]);
     let mut region = mock.add_leader_region(3, &[2, 1, 3]);

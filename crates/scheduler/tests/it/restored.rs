@@ -1,4 +1,4 @@
-//! Tests id and TSO recovery, in which a restarted scheduler waits for the stores' high-water marks
+//! Tests ID and TSO recovery, in which a restarted scheduler waits for the stores' high-water marks
 //! before it allocates. Stale backups, clock jumps and store power failures are covered by the
 //! simulator (`sim store`).
 
@@ -26,7 +26,8 @@ fn region(id: u64, peer: u64) -> Region {
     }
 }
 
-/// Returns a scheduler with the given number of stores that has just restarted and is in recovery.
+/// Returns a scheduler that has just restarted and is in ID and TSO recovery. Its cluster has the
+/// given number of stores.
 fn restarted(stores: u64) -> (Scheduler, Now) {
     let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
     let _ = scheduler.alloc_id(10).unwrap();
@@ -91,7 +92,7 @@ fn recovery_times_out_on_unreachable_stores() {
     );
     let outcome = scheduler.take_recovery_outcome().unwrap();
     assert_eq!((outcome.was_behind, outcome.unreported), (false, vec![StoreId(2), StoreId(3)]));
-    // A store reports a higher id after recovery has finished.
+    // A store reports a higher ID after recovery has finished.
     send_seen(&mut scheduler, later(60), 3, Seen { id: 7_000_000, ..Seen::default() });
     assert_eq!(next_id(&mut scheduler), Some(8_000_000));
     assert!(scheduler.take_recovery_outcome().unwrap().was_behind);
@@ -104,7 +105,8 @@ fn new_cluster_skips_recovery() {
     assert_eq!(next_id(&mut scheduler), Some(1));
 }
 
-/// Stores running the first release do not report high-water marks.
+/// Stores that run the first release of tinykv do not report high-water marks, so the scheduler
+/// must recover IDs from their region heartbeats.
 #[test]
 fn ids_are_recovered_from_region_heartbeats() {
     let (mut scheduler, now) = restarted(1);

@@ -5,7 +5,7 @@ use types::{ClusterId, PeerId};
 
 use super::*;
 
-/// Builds a region from a list of store ids such as `1 2 3L`. The suffix `L` marks a learner, `I`
+/// Builds a region from a list of store IDs such as `1 2 3L`. The suffix `L` marks a learner, `I`
 /// an incoming voter and `D` a demoting voter.
 fn region(
     id: u64,
@@ -31,7 +31,8 @@ fn region(
     }
 }
 
-/// Builds a store inventory from regions and the term and index of each one's last log entry.
+/// Builds a store inventory. Each replica is given as a region and the `(term, index)` of its last
+/// log entry.
 fn store(id: u64, replicas: &[(&Region, (u64, u64))]) -> Inventory {
     let replica = |(region, (term, index)): &(&Region, (u64, u64))| {
         let last = LogPoint { term: *term, index: *index };
@@ -56,7 +57,7 @@ fn lost_stores(stores: &[u64]) -> BTreeSet<StoreId> {
     stores.iter().copied().map(StoreId).collect()
 }
 
-/// Returns the region id and store id of each forced leader in the plan.
+/// Returns the region ID and store ID of each forced leader in the plan.
 fn forced_leaders(plan: &RegionsPlan) -> Vec<(u64, u64)> {
     plan.force_leaders.iter().map(|forced| (forced.region.id.0, forced.store.0)).collect()
 }
@@ -137,7 +138,8 @@ fn regions_without_replicas_are_recreated_on_one_store() {
     };
     assert_eq!(plan.empty, [empty("m", "t", 5), empty("t", "", 7)]);
     assert_eq!((plan.healthy, plan.force_leaders.len(), plan.waiting.len()), (1, 0, 0));
-    // The first region has been created. The second must still be planned on the same store.
+    // The first empty region has been created. The second empty region must still be planned on the
+    // same store.
     let created = region(9, ("m", "t"), (1, 5), "1");
     let survivors = [store(1, &[(&whole, (6, 9)), (&created, (6, 6))]), second, store(6, &[])];
     assert_eq!(
@@ -173,7 +175,8 @@ fn pre_split_replica_keeps_range_unless_a_newer_region_survives() {
 
 #[test]
 fn region_moving_between_stores_is_not_treated_as_lost() {
-    // Store 2 was queried before the region arrived, and store 1 after it had left.
+    // The region moved from store 1 to store 2. Store 2 was queried before the region arrived, and
+    // store 1 was queried after the region had left.
     let moving = region(1, ("", ""), (4, 1), "2");
     let survivors = [store(1, &[]), store(2, &[])];
     let plan = plan_regions(&lost_stores(&[3]), &survivors, std::slice::from_ref(&moving));

@@ -41,7 +41,7 @@ pub(super) struct Harness {
 impl Harness {
     pub(crate) fn new() -> Harness {
         let mut scheduler = Scheduler::new(ClusterId(7), ApiMode::V1);
-        // Skip the low ids, which the scripts use for regions, stores and peers.
+        // Skip the low IDs, which the scripts use for regions, stores and peers.
         let _ = scheduler.alloc_id(999).unwrap();
         Harness {
             scheduler,
@@ -83,7 +83,8 @@ impl Harness {
         let now = self.clock();
         let sim_store = &self.stores[&id];
         if !sim_store.silent {
-            // Heartbeats from tombstone stores are rejected, which is irrelevant to these scripts.
+            // Ignore the result. The scheduler rejects heartbeats from tombstone stores, and the
+            // scripts do not test that.
             let _ = self.scheduler.store_heartbeat(now, sim_store.stats.clone());
         }
     }
@@ -169,8 +170,8 @@ impl Harness {
         self.report_all();
     }
 
-    /// Runs the scheduling loop for `time`. Returns a timeline of new steps and finished operators,
-    /// omitting resent steps.
+    /// Runs the scheduling loop for `time`. Returns a timeline of new steps and finished operators.
+    /// Resent steps are omitted.
     pub(crate) fn run_for(&mut self, time: Duration) -> String {
         let (begin, end) = (self.now, self.now + time);
         let mut out = String::new();

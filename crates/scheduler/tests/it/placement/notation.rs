@@ -10,8 +10,8 @@ use types::{Bytes, Peer, PeerId, PeerRole, StoreId, key};
 
 type Fallible<T> = Result<T, Box<dyn Error>>;
 
-/// Parses a peer list such as `1* 2 3l` into the peers and the leader. A peer's id is ten times the
-/// region id plus the store id.
+/// Parses a peer list such as `1* 2 3l` into the peers and the leader. A peer's ID is ten times the
+/// region ID plus the store ID.
 pub(crate) fn parse_peers(region: u64, text: &str) -> Fallible<(Vec<Peer>, Option<Peer>)> {
     let (mut peers, mut leader) = (Vec::new(), None);
     for word in text.split_whitespace() {
