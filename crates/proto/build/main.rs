@@ -36,7 +36,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .service_generator(Box::<services::Generator>::default());
 
     for file in &mut files.file {
-        // Drop section headings, which would otherwise end up in the next message's doc comment.
+        // Drop detached comments (the section headings of the `.proto` files). prost would add them
+        // to the doc comment of the next message.
         for location in file.source_code_info.iter_mut().flat_map(|info| &mut info.location) {
             location.leading_detached_comments.clear();
         }

@@ -7,15 +7,16 @@ use std::fmt::Write;
 
 use prost_build::{Method, Service, ServiceGenerator};
 
-/// Responses with a bytes field that can be as large as a region, and that field's name and number.
+/// Response types with a bytes field that can be as large as a region. Each entry gives the message
+/// name, then the field's name and number in the syntax of `wire::message!`.
 const LARGE: &[(&str, &str)] = &[
     (".coprocessor.Response", "data = 1"),
     (".kvrpcpb.GetResponse", "value = 3"),
     (".kvrpcpb.RawGetResponse", "value = 3"),
 ];
 
-/// Responses with a repeated field that can be as large as a region, and that field's name and
-/// number.
+/// Response types with a repeated field that can be as large as a region. Each entry gives the
+/// message name, then the field's name and number in the syntax of `wire::message!`.
 const MANY: &[(&str, &str)] = &[
     (".kvrpcpb.BatchGetResponse", "pairs: 2"),
     (".kvrpcpb.RawBatchGetResponse", "pairs: 2"),

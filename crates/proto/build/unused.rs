@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost_types::{DescriptorProto, FileDescriptorSet, SourceCodeInfo};
 
-/// Field numbers from descriptor.proto, which make up the source location paths of comments.
+/// Field numbers from descriptor.proto. Each comment is attached to its item by a path made of
+/// these numbers.
 const MESSAGES: i32 = 4;
 const SERVICES: i32 = 6;
 const METHODS: i32 = 2;
 
 /// Methods that tinykv neither serves nor calls. Servers respond to them with UNIMPLEMENTED, as for
-/// any unknown path. To implement one, remove it from this list.
+/// any unknown path. To implement a method, first remove it from this list.
 const UNUSED: &[&str] = &[
     "keyspacepb.Keyspace/LookupKeyspace",
     "keyspacepb.Keyspace/WatchKeyspaces",
@@ -58,7 +59,7 @@ const UNUSED: &[&str] = &[
     "tikvpb.Tikv/GetTiFlashSystemTable",
 ];
 
-/// Removes the [`UNUSED`] methods from `files`, along with the messages that only they use.
+/// Removes the [`UNUSED`] methods from `files`, along with the messages that no other method uses.
 pub(crate) fn remove(files: &mut FileDescriptorSet) {
     let (mut removed, mut kept) = (Vec::new(), Vec::new());
     let mut dependencies = Dependencies::default();
@@ -89,8 +90,9 @@ pub(crate) fn remove(files: &mut FileDescriptorSet) {
     }
 }
 
-/// Retains the items for which `is_kept` returns true. A comment refers to its item by the index
-/// that follows `path`, so this also renumbers the comments and drops those of removed items.
+/// Retains the items for which `is_kept` returns true, and updates `comments` to match. A comment
+/// identifies its item by `path` plus the item's index. Comments of retained items are therefore
+/// renumbered, and comments of removed items are dropped.
 fn retain<T>(
     items: &mut Vec<T>,
     path: &[i32],

@@ -1,8 +1,8 @@
 //! Incremental decoding of BatchCommands requests, in parts with bounded memory use.
 //!
-//! Clients pack all pending commands into one message, and rejecting that message would close the
-//! stream for all of their callers. A message is therefore never rejected for having too many
-//! commands or keys. It is decoded in several parts instead. Nearly all messages fit in one part.
+//! A client packs all its pending commands into one message. Rejecting that message would close the
+//! stream for every caller that shares it. A message with many commands or keys is therefore
+//! decoded in several parts instead of being rejected. Nearly all messages fit in one part.
 
 use bytes::{Buf as _, Bytes};
 use prost::{
@@ -23,7 +23,7 @@ use crate::{
 const REQUESTS: u32 = 1;
 const REQUEST_IDS: u32 = 2;
 
-/// The memory of an empty decoded command, expressed as a number of fields.
+/// The fixed memory cost of a decoded command, expressed as an equivalent number of fields.
 const FIELDS_PER_COMMAND: usize = 8;
 
 /// Messages smaller than this are always decoded as a single part.
@@ -34,19 +34,19 @@ const SPLIT_BYTES_MIN: usize = 16 << 10;
 pub struct Batch {
     /// The rest of the message, starting at the next command.
     commands: Bytes,
-    /// The unread ids of the current `request_ids` field, and the rest of the message after that
-    /// field. `None` until the first id is read.
+    /// The unread IDs of the current `request_ids` field, and the rest of the message after that
+    /// field. `None` until the first ID is read.
     ids: Option<(Bytes, Bytes)>,
 }
 
 /// A decoded part of a [`Batch`].
 #[derive(Debug, PartialEq)]
 pub enum Part {
-    /// Commands and their request ids.
+    /// Commands and their request IDs.
     Commands(BatchCommandsRequest),
     /// A single command that has too many fields to decode.
     Rejected {
-        /// The command's request id.
+        /// The command's request ID.
         id: u64,
         /// An empty command of the same type, which determines the type of the response.
         request: Box<Request>,
@@ -64,13 +64,13 @@ impl Batch {
         BatchCommandsRequest::parse(self.commands)
     }
 
-    /// Returns true if all commands have been taken.
+    /// Returns true if [`Batch::take_part`] has consumed all commands.
     pub fn is_empty(&self) -> bool {
         self.commands.is_empty()
     }
 
-    /// Returns an upper bound on the quota needed to decode the next part, or `None` if the part
-    /// has only a moderate number of small commands.
+    /// Returns an upper bound on the quota needed to decode the next part. Returns `None` if the
+    /// part is small enough to decode without a permit.
     pub(crate) fn next_part_demand(&self) -> Option<MemoryDemand> {
         let is_single_part = self.commands.len() < SPLIT_BYTES_MIN;
         let (mut weight, mut medium) = (0, 0);
@@ -107,7 +107,7 @@ impl Batch {
             if FIELDS_MAX < weight && !part.requests.is_empty() {
                 return Ok(Part::Commands(part));
             }
-            // Drop commands without a request id, since a response could not refer to them.
+            // Drop commands without a request ID, since a response could not refer to them.
             let Some(id) = take_id(ids, more_ids)? else { break };
             self.commands.advance(self.commands.len() - rest.len());
             if FIELDS_MAX < fields {
@@ -138,8 +138,8 @@ impl Wire for Batch {
     }
 }
 
-/// Counts the fields of the command in `request`. The decoder merges repeated occurrences of a
-/// command, so all occurrences are counted.
+/// Counts the fields of the command in `request`. If the command field is encoded more than once,
+/// the decoder merges the occurrences, so the fields of all occurrences are counted.
 fn command_fields(request: &[u8]) -> usize {
     Fields(request).map(|(_, command)| count::fields(command)).sum()
 }
@@ -157,8 +157,8 @@ fn take_field(message: &mut Bytes, number: u32) -> Result<Option<Bytes>, Status>
     Ok(found)
 }
 
-/// Takes the next id from `ids`, refilling it from `message` when it is empty. Handles both packed
-/// and unpacked ids.
+/// Takes the next request ID from `ids`. If `ids` is empty, first refills it from the next
+/// `request_ids` field in `message`. Handles both packed and unpacked encodings.
 fn take_id(ids: &mut Bytes, message: &mut Bytes) -> Result<Option<u64>, Status> {
     while ids.is_empty() {
         let Some(more) = take_field(message, REQUEST_IDS)? else { return Ok(None) };
@@ -247,7 +247,7 @@ mod tests {
     fn accepts_scattered_ids_and_rejects_truncation() {
         let commands =
             BatchCommandsRequest { requests: vec![get(SPLIT_BYTES_MIN); 3], ..Default::default() };
-        // The first id is unpacked, the second is packed, and the third is missing.
+        // The first ID is unpacked, the second is packed, and the third is missing.
         let message = [&[16, 5][..], &commands.encode_to_vec(), &[18, 1, 6]].concat();
         let expected = Part::Commands(batch(5, vec![get(SPLIT_BYTES_MIN); 2]));
         assert!(parts(message.clone()).unwrap() == [expected]);

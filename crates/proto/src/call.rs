@@ -114,6 +114,7 @@ impl<T: Transport> Caller<T> {
             (Some(status), _) if status.code() != Code::Ok => Err(status),
             (None, _) if head.status != StatusCode::OK => Err(from_http_status(head.status)),
             (_, Some(message)) => Ok((MetadataMap::from_headers(head.headers), message)),
+            // The error text is copied from tonic.
             (_, None) => Err(Status::internal("Missing response message.")),
         }
     }
@@ -164,6 +165,7 @@ impl<T: Transport> Caller<T> {
 }
 
 fn not_ready(error: impl Into<StdError>) -> Status {
+    // The error text matches tonic's generated clients.
     Status::unknown(format!("Service was not ready: {}", error.into()))
 }
 
@@ -180,6 +182,7 @@ fn from_http_status(status: StatusCode) -> Status {
         | StatusCode::GATEWAY_TIMEOUT => Code::Unavailable,
         _ => Code::Unknown,
     };
+    // The error text is copied from tonic.
     Status::new(code, format!("grpc-status header missing, mapped from HTTP status code {status}"))
 }
 

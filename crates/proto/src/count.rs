@@ -1,5 +1,5 @@
-//! Counts the fields of a request before it is decoded, to bound its memory use. An empty command
-//! takes about 300 times more memory when decoded than on the wire.
+//! Counts the fields of a request before it is decoded, to bound the memory that decoding uses. The
+//! size on the wire is a poor estimate: an empty command is about 300 times larger once decoded.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use tonic::Status;
@@ -7,8 +7,8 @@ use tonic::Status;
 /// Fields are not counted for requests smaller than this.
 pub(crate) const BYTES_MIN: usize = 256;
 
-/// The maximum number of fields in a request, counting each element of a repeated field. At a
-/// little over 100 bytes per field, this is about 30 MiB.
+/// The maximum number of fields in a request, counting each element of a repeated field. A decoded
+/// field takes a little over 100 bytes, so the limit corresponds to about 30 MiB.
 pub(crate) const FIELDS_MAX: usize = 256 << 10;
 
 /// Iterates over the top-level fields of an encoded message, yielding each field's number and
@@ -86,7 +86,7 @@ mod tests {
         for len in 0..message.len() {
             assert!(fields(&message[..len]) < 11);
         }
-        // The decoder skips unknown groups, so counting must continue past one too.
+        // The decoder skips unknown protobuf groups, so the count must not stop at a group.
         assert_eq!(fields(&[&[0x7b, 8, 1, 0x7c][..], &message].concat()), 12);
     }
 

@@ -1,16 +1,17 @@
 //! Memory admission control for incoming requests. A large message is not read until it has a
 //! permit from the server's request quota. Until then, HTTP/2 flow control blocks the sender.
 //!
-//! The permit is requested once the length prefix has arrived, and is held until the request has
-//! been handled. If a message has a permit but its data stalls, the call fails, because it would
-//! block other requests.
+//! This receive permit is requested once the length prefix has arrived, and is held until the
+//! request has been handled. If the sender stalls while its message holds a permit, the call fails,
+//! so that the permit does not block other requests.
 //!
-//! A message with many small fields takes far more memory when decoded than on the wire, so it
-//! needs a second permit before it is decoded. Medium-sized messages need that permit too: they are
-//! received without one, and thousands of them may be in flight.
+//! A message with many small fields takes far more memory when decoded than on the wire, so it also
+//! needs a decode permit. Medium-sized messages need a decode permit too, because they are received
+//! without a permit and thousands of them may be in flight.
 //!
-//! A waiting stream is not read any further, which applies backpressure. Unary calls have no such
-//! backpressure, so they are rejected when too many are already waiting (see [`Backlog`]).
+//! A stream that is waiting for a permit is not read any further, which applies backpressure. Unary
+//! calls have no backpressure, so they are rejected when too many are already waiting (see
+//! [`Backlog`]).
 
 use std::{
     any::Any,
@@ -32,15 +33,16 @@ use tonic::{Status, codegen::StdError};
 
 use crate::{Batch, wire::PREFIX_BYTES};
 
-/// Messages up to this size are received without a permit, because the HTTP/2 window buffers that
-/// much anyway.
+/// Messages up to this size are received without a permit, because the HTTP/2 window lets the
+/// sender transmit that much anyway.
 const SMALL: usize = 64 << 10;
 
-/// A message with more fields than this is treated as large, regardless of its size.
+/// A message with more fields than this needs a [`MemoryDemand::Fields`] permit, regardless of its
+/// size in bytes.
 const FEW_FIELDS: usize = 4096;
 
-/// The approximate memory of a call, excluding its message. A decoded request up to this size needs
-/// no permit.
+/// The approximate memory overhead of a call, excluding its message. A request whose decoded size
+/// does not exceed this needs no permit.
 const CALL_BYTES: usize = 8 << 10;
 
 /// How long a message that holds a permit may go without receiving data.
@@ -57,20 +59,21 @@ pub type PermitFuture = Pin<Box<dyn Future<Output = Permit> + Send>>;
 pub enum MemoryDemand {
     /// Memory to receive a message of this many bytes.
     Bytes(usize),
-    /// Memory to decode a message with this many fields. The message already holds its `Bytes`
-    /// permit, so the two must come from separate quotas to avoid a deadlock.
+    /// Memory to decode a message with this many fields. The message may already hold a `Bytes`
+    /// permit, so `Fields` and `Bytes` permits must come from separate quotas to avoid a deadlock.
     Fields(usize),
-    /// Memory to decode medium-sized requests that take this many bytes in total when decoded.
+    /// Memory to decode one or more medium-sized requests. The value is their estimated total
+    /// decoded size in bytes.
     Medium(usize),
 }
 
 impl MemoryDemand {
-    /// The memory overhead per request field, covering its decoded form, its stored form and the
-    /// resulting modification.
+    /// The estimated memory per request field, in bytes. It covers the decoded field, its storage
+    /// encoding and the resulting write operation.
     pub const FIELD_BYTES: usize = 256;
 
-    /// Returns the demand for decoding a message with `fields` fields, if it needs a permit.
-    /// `medium` is the sum of [`medium_bytes`] over its requests.
+    /// Returns the memory demand for decoding a message with `fields` fields, or `None` if no
+    /// permit is needed. `medium` is the sum of [`medium_bytes`] over the requests in the message.
     pub(crate) fn to_decode(fields: usize, medium: usize) -> Option<MemoryDemand> {
         match FEW_FIELDS < fields {
             true => Some(MemoryDemand::Fields(fields)),
@@ -79,14 +82,15 @@ impl MemoryDemand {
     }
 }
 
-/// Returns the memory of a decoded request that its receive permit does not cover, or 0 if that is
-/// negligible.
+/// Estimates the memory that a decoded request uses beyond its receive permit. Returns 0 if the
+/// estimate is at most [`CALL_BYTES`].
 pub(crate) fn medium_bytes(length: usize, fields: usize) -> usize {
     let bytes = fields * MemoryDemand::FIELD_BYTES + uncounted(length);
     if CALL_BYTES < bytes { bytes } else { 0 }
 }
 
-/// Returns the number of bytes of a message that were received without a permit.
+/// Returns how many bytes of a message are not covered by a receive permit: all bytes of a small
+/// message, and none of a large message.
 fn uncounted(length: usize) -> usize {
     if length <= SMALL { length } else { 0 }
 }
@@ -99,8 +103,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Creates a backlog of at most `bytes_max` bytes. `window` is the HTTP/2 stream window, i.e.
-    /// how much of an unread message is buffered.
+    /// Creates a backlog of at most `bytes_max` bytes. `window` is the HTTP/2 stream window size,
+    /// which limits how many bytes of an unread message are buffered.
     pub fn new(bytes_max: usize, window: usize) -> Backlog {
         Backlog { free: Arc::new(Semaphore::new(bytes_max.min(Semaphore::MAX_PERMITS))), window }
     }
@@ -134,7 +138,7 @@ pub struct RequestQuota {
 }
 
 impl RequestQuota {
-    /// Creates a quota that makes all but small messages wait for a permit from `acquire`.
+    /// Creates a quota that obtains its permits from `acquire`. Small messages need no permit.
     pub fn counted<F>(
         backlog: Backlog,
         acquire: impl Fn(MemoryDemand) -> F + Send + Sync + 'static,
@@ -178,7 +182,7 @@ impl RequestQuota {
 
 impl fmt::Debug for RequestQuota {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Entering").field(&self.acquire.is_some()).finish()
+        f.debug_tuple("RequestQuota").field(&self.acquire.is_some()).finish()
     }
 }
 
@@ -208,17 +212,18 @@ impl StreamPermits {
     }
 }
 
-/// A request body that pauses before each large message until it has a permit.
+/// A request body that pauses after the length prefix of each large message until the quota grants
+/// a permit.
 pub(crate) struct Gate<B> {
     body: B,
     quota: RequestQuota,
     /// The maximum message size. Longer messages need no permit, because the reader rejects them.
     limit: usize,
-    /// Data that has been received but not yet passed on.
+    /// Data that has been received but not yet yielded to the reader.
     chunk: Bytes,
     prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
-    /// The number of bytes of the current message that have not been passed on yet.
+    /// The number of bytes of the current message that have not yet been yielded to the reader.
     left: usize,
     pending: Option<PendingPermit>,
     permit: Option<Permit>,
@@ -247,8 +252,8 @@ impl<B> Gate<B> {
         self.permit
     }
 
-    /// Returns how many buffered bytes can be passed on. Stops after the first length prefix of a
-    /// large message, and starts waiting for its permit.
+    /// Returns how many buffered bytes can be yielded to the reader now. Stops after the length
+    /// prefix of the next large message, and requests a permit for that message.
     fn passable_len(&mut self) -> usize {
         if self.quota.acquire.is_none() {
             return self.chunk.len();
@@ -268,8 +273,8 @@ impl<B> Gate<B> {
             if self.prefix_bytes == PREFIX_BYTES {
                 let [_, length @ ..] = self.prefix;
                 (self.prefix_bytes, self.left) = (0, u32::from_be_bytes(length) as usize);
-                // If a permit is still held, this is a unary call, and any data after its message
-                // is discarded.
+                // Only a unary call can still hold a permit here. Its reader discards any data
+                // after the first message, so no second permit is needed.
                 if (SMALL + 1..=self.limit).contains(&self.left) && self.permit.is_none() {
                     self.pending = self.quota.wait_for(MemoryDemand::Bytes(self.left), self.left);
                     break;
@@ -343,8 +348,8 @@ fn stalled() -> Status {
     ))
 }
 
-/// A [`Gate`] for streaming calls. It moves each message's permit to [`StreamPermits`], where the
-/// handler takes it.
+/// A [`Gate`] for streaming calls. It moves each message's permit to [`StreamPermits`], so that the
+/// stream handler can take the permit.
 pub(crate) struct StreamGate<B> {
     gate: Gate<Pin<Box<B>>>,
     permits: StreamPermits,
@@ -406,8 +411,8 @@ mod tests {
         [&[0][..], &prefix, &vec![7; length]].concat()
     }
 
-    /// Returns a quota that the test controls, a sender for granting permits, and a receiver of the
-    /// requested demands.
+    /// Returns a quota that the test controls, a sender for granting permits, and a receiver that
+    /// reports each memory demand.
     fn manual_quota()
     -> (RequestQuota, mpsc::UnboundedSender<Permit>, mpsc::UnboundedReceiver<MemoryDemand>) {
         let (grant, permits) = mpsc::unbounded_channel::<Permit>();

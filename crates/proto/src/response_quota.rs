@@ -12,8 +12,8 @@ use bytes::Bytes;
 use http_body::{Body, Frame};
 use tonic::Status;
 
-/// A hook that sees each response chunk before it is sent. The hook returns the same bytes, wrapped
-/// so that it can release their quota when they are dropped.
+/// A hook that is called with each response chunk before the chunk is sent. The hook charges the
+/// chunk to a quota, and returns the same bytes in a wrapper that releases the charge on drop.
 ///
 /// Large fields that are sent without copying bypass the hook, because their producer already
 /// accounts for them.
@@ -21,7 +21,7 @@ use tonic::Status;
 pub struct ResponseQuota(Option<Arc<dyn Fn(Bytes) -> Bytes + Send + Sync>>);
 
 impl ResponseQuota {
-    /// Creates a hook that passes response chunks through `count`.
+    /// Creates a hook that calls `charge` for each response chunk.
     pub fn counted(count: impl Fn(Bytes) -> Bytes + Send + Sync + 'static) -> ResponseQuota {
         ResponseQuota(Some(Arc::new(count)))
     }
@@ -49,7 +49,7 @@ impl ResponseQuota {
 
 impl fmt::Debug for ResponseQuota {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Leaving").field(&self.0.is_some()).finish()
+        f.debug_tuple("ResponseQuota").field(&self.0.is_some()).finish()
     }
 }
 

@@ -2,8 +2,8 @@
 //! its response.
 //!
 //! Most calls are unary, so they use a custom fast path with one allocation each for the call, the
-//! request and the response. Little of it is generic over the method, so most of it is compiled
-//! only once. Streaming calls use tonic.
+//! request and the response. Most of the fast path is not generic over the method, and is therefore
+//! compiled only once. Streaming calls use tonic.
 
 pub(crate) use std::{
     convert::Infallible,
@@ -61,6 +61,7 @@ pub(crate) fn unknown() -> ResponseFuture {
 }
 
 fn not_served() -> Status {
+    // The error text matches tonic's generated servers.
     Status::unimplemented("Not yet implemented")
 }
 
@@ -97,8 +98,8 @@ where
     })
 }
 
-/// Receives the message of a unary request. Also returns its receive permit and its decode permit,
-/// if it needed them.
+/// Receives the message of a unary request. Also returns the receive permit and the decode permit.
+/// Each permit is `None` if the message did not need it.
 async fn message<B>(
     request: http::Request<B>,
     options: &ServerOptions,
@@ -111,6 +112,7 @@ where
     if let Some(encoding) = parts.headers.get("grpc-encoding")
         && encoding != "identity"
     {
+        // The error text is copied from tonic.
         let mut status = Status::unimplemented(format!(
             "Content is compressed with `{}` which isn't supported",
             String::from_utf8_lossy(encoding.as_bytes())
@@ -122,6 +124,7 @@ where
     let body = pin!(body);
     let mut body = Gate::new(body, options.request_quota.clone(), options.limit());
     let (message, _) = receive(&mut body, options.limit()).await?;
+    // The error text is copied from tonic.
     let message = message.ok_or_else(|| Status::internal("Missing request message."))?;
     let decoded = match options.request_quota.to_decode(message.len(), count::check(&message)?) {
         Some(waiting) => Some(waiting.await?),

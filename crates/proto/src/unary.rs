@@ -16,15 +16,15 @@ use crate::wire::{PREFIX_BYTES, Rest};
 /// The default maximum message size, the same as tonic's.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// The factor by which the receive buffer grows, relative to the bytes received so far. Small steps
-/// would copy the data too often. Allocating the announced length up front would let a length
-/// prefix alone consume memory.
+/// When the receive buffer is full, it grows to this multiple of the bytes received so far. A
+/// smaller factor would copy the data too often. The announced length is not allocated up front,
+/// because a client could then consume memory by sending only a length prefix.
 const GROWTH_FACTOR: usize = 8;
 
-/// An outgoing body with one message, followed by trailers if it is a response.
+/// An outgoing body with one message. A response body also has trailers after the message.
 ///
-/// A request sets END_STREAM on the frame that carries its message. A separate packet would wake
-/// the server a second time.
+/// A request sets END_STREAM on the frame that carries its message. Sending END_STREAM in a
+/// separate packet would wake the server a second time.
 pub(crate) struct OneMessage {
     pub(crate) message: Option<Bytes>,
     /// The remaining chunks of the message.
@@ -53,12 +53,12 @@ impl Body for OneMessage {
     }
 }
 
-/// Reads a body to the end. Returns its message without the length prefix, if there is one, and its
-/// trailers.
+/// Reads `body` to the end. Returns the gRPC message with its length prefix stripped (`None` if the
+/// body has no data), and the trailers, if any.
 ///
 /// # Errors
-/// Returns an error if the message exceeds `limit` bytes, is compressed or truncated, or if the
-/// connection fails.
+/// Returns an error if the connection fails, or if the message is compressed, truncated or longer
+/// than `limit` bytes.
 pub(crate) async fn receive<B>(
     body: B,
     limit: usize,
@@ -107,8 +107,8 @@ impl Message {
                 let length = self.bytes.get_u32() as usize;
                 self.check_prefix(compressed, length)?;
                 // Copy into a separate buffer, because a slice would pin the connection's entire
-                // read buffer. Size it for the received data only, so that a prefix alone cannot
-                // consume memory.
+                // read buffer. Allocate only for the data received so far, so that a length prefix
+                // alone cannot consume memory.
                 self.bytes = BytesMut::with_capacity(length.min(data.len()));
                 *self.length.insert(length)
             }
@@ -123,6 +123,7 @@ impl Message {
         Ok(())
     }
 
+    /// Validates a gRPC message prefix. The error texts are copied from tonic.
     fn check_prefix(&self, compressed: u8, length: usize) -> Result<(), Status> {
         match compressed {
             0 => {}
@@ -153,6 +154,7 @@ impl Message {
         match self.length {
             None if self.bytes.is_empty() => Ok(None),
             Some(length) if self.bytes.len() == length => Ok(Some(self.bytes.freeze())),
+            // The error text is copied from tonic.
             _ => Err(Status::internal("Unexpected EOF decoding stream.")),
         }
     }

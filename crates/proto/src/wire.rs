@@ -1,5 +1,5 @@
-//! Message encoding and gRPC framing. The encoding of every request and response type is compiled
-//! once in this crate, instead of in each crate that uses it.
+//! Message encoding and gRPC framing. The encoding code for all request and response types is
+//! compiled once, in this crate, instead of in every dependent crate.
 
 use bytes::Bytes;
 use tonic::{Status, codec::EncodeBuf};
@@ -37,7 +37,7 @@ pub trait Wire: Send + Sync + Sized + 'static {
     }
 }
 
-/// The chunks of a frame that follow the first one, if any.
+/// The remaining chunks of a frame after the first chunk, or `None` if there are no more.
 pub type Rest = Option<Box<dyn Iterator<Item = Bytes> + Send>>;
 
 /// A message that can be sent on a stream.
@@ -118,9 +118,10 @@ pub fn frame(message: &impl prost::Message) -> Bytes {
     frame.into()
 }
 
-/// Encodes a frame for `message` plus an extra field of `length` bytes, but omits that field's
-/// content for the caller to send separately. Protobuf allows any field order, so the extra field
-/// goes last. `number` must be below 16.
+/// Encodes the start of a frame that holds `message` plus one extra field with `length` bytes of
+/// content. The result ends with the extra field's tag and length, and the caller sends the content
+/// separately. Protobuf allows any field order, so the extra field can go last. The field `number`
+/// must be below 16.
 pub(crate) fn frame_before(message: &impl prost::Message, number: u8, length: usize) -> Bytes {
     let before = len_before(message, length);
     let mut frame = begin(before + length, before);
@@ -129,8 +130,8 @@ pub(crate) fn frame_before(message: &impl prost::Message, number: u8, length: us
     frame.into()
 }
 
-/// Returns the encoded length of `message` plus the tag and length of an extra field of `length`
-/// bytes.
+/// Returns the encoded length of `message` plus the header (tag and length) of an extra field with
+/// `length` bytes of content.
 fn len_before(message: &impl prost::Message, length: usize) -> usize {
     message.encoded_len() + 1 + prost::length_delimiter_len(length)
 }
@@ -152,7 +153,8 @@ pub(crate) fn frame_part(part: &impl prost::Message, length: usize) -> Bytes {
 
 /// An element of a repeated field.
 pub(crate) trait Item: prost::Message + 'static {
-    /// Returns the number and content of the element's potentially large field, if it has one.
+    /// Returns the field number and content of the element's potentially large field, or `None` if
+    /// the element has no such field.
     fn large(&mut self) -> Option<(u8, &mut Bytes)> {
         None
     }
@@ -166,9 +168,9 @@ impl Item for KvPair {
 
 impl Item for LockInfo {}
 
-/// Lazily encodes the elements of the repeated field `number`. Each chunk is a message that holds
-/// only a few of the elements, and protobuf merges the concatenated chunks into one message. Large
-/// values are yielded as separate chunks without copying.
+/// Lazily encodes the elements of the repeated field `number`. Each chunk is an encoded message
+/// that holds only a few of the elements. The decoder merges the concatenated chunks into one
+/// message. Large values are yielded as separate chunks without copying.
 pub(crate) fn parts<T: Item, M: prost::Message>(
     number: u8,
     items: Vec<T>,

@@ -1,5 +1,5 @@
-//! Pins the wire protocol: the paths of all methods, and the encoding of the messages that every
-//! client uses or that differ between TiKV and TinyKV.
+//! Pins the wire protocol. These tests cover the paths of all methods, the encoding of the messages
+//! that every client uses, and the encoding of the messages that differ between TiKV and TinyKV.
 //!
 //! The expected bytes are derived from the field numbers, independently of the generated code. A
 //! tag is `number << 3 | wire type`, where type 0 is a varint and type 2 is length-delimited.
@@ -173,8 +173,8 @@ fn batch_commands() {
     );
 }
 
-/// An unknown command from a newer client decodes with `cmd: None`, so the server can still respond
-/// to its id.
+/// An unknown command from a newer client decodes with `cmd: None`, so the server can still send a
+/// response with the command's request ID.
 #[test]
 fn unknown_command_keeps_its_position_and_id() {
     let bytes = b"\x0a\x05\xda\x0c\x02\x08\x04\x0a\x02\x6a\x00\x12\x02\x01\x02";
@@ -184,7 +184,8 @@ fn unknown_command_keeps_its_position_and_id() {
     assert!(batch.requests[1].cmd.is_some());
 }
 
-/// All services and their methods. `>Method` takes a stream, and `Method>` returns one.
+/// All services and their methods. `>Method` marks client streaming, and `Method>` marks server
+/// streaming.
 const SERVICES: &str = "\
 /deadlock.Deadlock
   GetWaitForEntries
