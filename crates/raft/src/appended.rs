@@ -4,8 +4,8 @@
 //! The acknowledgement can therefore stand in for a heartbeat response, and a group with steady
 //! writes needs few heartbeats.
 
-/// The number of ticks with appends to track. Acknowledgements of older entries are ignored here,
-/// and regular heartbeats cover that case.
+/// The number of ticks to track. Only ticks in which entries were appended count. An
+/// acknowledgement of an older entry does not replace a heartbeat.
 const TICKS: usize = 4;
 
 /// The most recent ticks in which the leader appended entries.
@@ -27,7 +27,7 @@ impl AppendTimes {
     }
 
     /// Returns the tick in which entry `index` was appended, or `None` if the entry predates the
-    /// tracked ticks. A follower that has the entry has heard from the leader since the start of
+    /// tracked ticks. A follower that has the entry must have heard from the leader during or after
     /// that tick.
     pub(crate) fn append_tick(&self, index: u64) -> Option<u64> {
         let covered = |(first, _): &&(u64, u64)| 0 < *first && *first <= index;

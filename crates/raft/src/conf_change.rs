@@ -1,14 +1,15 @@
 //! Proposing and applying conf changes. `membership.rs` defines which changes are valid.
 //!
 //! A removed leader keeps leading, without counting itself in the quorum, until a quorum of the
-//! remaining voters knows that the removal is committed. Otherwise, in a group of two, the
-//! remaining node would wait forever for the removed node's vote.
+//! remaining voters knows that the removal is committed. If the leader of a two-node group stopped
+//! earlier, the remaining node would wait forever for the removed node's vote.
 //!
-//! The driver destroys a node when it applies that node's removal. A node therefore holds back its
-//! own removal by a simple (non-joint) change until a remaining member durably knows that the entry
-//! is committed. A follower has that proof once another node has sent it the commit index. A leader
-//! waits for a quorum of the remaining voters. Until then it stays a full member and keeps
-//! replicating to lagging followers.
+//! The driver destroys a node when it applies that node's removal. If a simple (non-joint) change
+//! removes a node, that node therefore holds back the entry until a remaining member has persisted
+//! a commit index that covers the entry. For a follower, receiving the commit index from another
+//! node is sufficient proof. A leader waits for a quorum of the remaining voters to report the
+//! commit index. Until then, the leader stays a full member and keeps replicating to lagging
+//! followers.
 
 use types::marks::{mutant, sometimes};
 
@@ -147,9 +148,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
             })
     }
 
-    /// Returns whether a committed conf change follows the one at `index`. If so, the leader that
-    /// proposed the later change had applied the one at `index`, and so durably knew that it was
-    /// committed. This happens when the driver re-adds a node under the id of a removed one.
+    /// Returns whether a committed conf change follows the conf change at `index`. This can happen
+    /// if the driver re-adds a node under the ID of a removed node. The leader that proposed the
+    /// later change must have applied the change at `index`, so that leader had already persisted a
+    /// commit index that covers `index`.
     fn has_later_conf_change(&self, index: u64) -> bool {
         let end = self.log.quorum_committed() + 1;
         let mut next = index + 1;
@@ -166,8 +168,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         false
     }
 
-    /// Steps down if this leader is no longer a voter and a quorum knows that the change is
-    /// committed. Tells the most up-to-date voter to campaign immediately.
+    /// Steps down if a conf change has removed or demoted this leader and a quorum knows that the
+    /// change is committed. Tells the most up-to-date voter to campaign immediately.
     pub(crate) fn step_down_if_removed(&mut self) {
         let id = self.config.id;
         let Role::Leader(leader) = &self.role else { return };

@@ -23,18 +23,18 @@ pub enum ReadMode {
 /// The settings of a [`Node`](crate::Node). Durations are in ticks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The node's id within its group. Must not be 0.
+    /// The node's ID within its group. Must not be 0.
     pub id: u64,
     /// The minimum election timeout. A follower campaigns if it does not hear from a leader for a
     /// random number of ticks in `election_ticks..2 * election_ticks`.
     pub election_ticks: u32,
     /// The heartbeat interval. Must be less than `election_ticks`.
     pub heartbeat_ticks: u32,
-    /// The last index that the driver has durably applied. Committed entries after it are
-    /// delivered, even if they were delivered before a restart.
+    /// The last index that the driver has durably applied. The node delivers all later committed
+    /// entries, even those that it already delivered before a restart.
     pub applied: u64,
-    /// The term in which groups are bootstrapped. That term has no leader, so a node that is still
-    /// in it cannot have granted a lease.
+    /// The term in which groups are bootstrapped. That term has no leader, so no lease can depend
+    /// on a node that is still in that term. Such a node may vote immediately after it starts.
     pub first_term: u64,
     /// The maximum total [`Entry::cost`](crate::Entry::cost) of one append message. At least one
     /// entry is always allowed.
@@ -46,8 +46,8 @@ pub struct Config {
     pub max_inflight_messages: usize,
     /// The maximum bytes of in-flight entries per follower. At least one append is always allowed.
     pub max_inflight_bytes: usize,
-    /// The maximum bytes that a leader may have proposed in its term but not yet delivered as
-    /// committed. Further proposals are rejected.
+    /// The maximum total size of the proposals that a leader has accepted in its term but not yet
+    /// delivered to the driver as committed. Proposals beyond this limit are rejected.
     pub max_uncommitted_bytes: usize,
     /// The maximum payload size of one proposal, in bytes.
     pub max_entry_bytes: usize,
@@ -60,16 +60,18 @@ pub struct Config {
     /// The election priority, from 0 to [`Config::PRIORITY_MAX`]. Each level below the maximum adds
     /// `election_ticks` to the election timeout, so that higher-priority nodes campaign first.
     ///
-    /// A priority below the maximum requires `pre_vote`. Without it, a node whose log is too short
-    /// to win would keep incrementing the term before the lower-priority node campaigns.
+    /// A priority below the maximum requires `pre_vote`. Without pre-vote, a higher-priority node
+    /// whose log is too short to win would keep incrementing the term while the lower-priority node
+    /// waits to campaign.
     pub priority: u8,
     /// How the leader keeps reads linearizable.
     pub read_mode: ReadMode,
-    /// Defers commit index updates for caught-up followers until the next append or heartbeat. This
-    /// saves a message and its response for each isolated write.
+    /// Defers commit index updates for caught-up followers until the next append or heartbeat. At
+    /// low write rates, this saves one message and its response per write and follower.
     ///
-    /// Updates are sent immediately once a follower has requested a read index in the leader's
-    /// term, and after [`Node::broadcast_commit`](crate::Node::broadcast_commit).
+    /// The leader stops deferring for the rest of its term once a follower has requested a read
+    /// index. [`Node::broadcast_commit`](crate::Node::broadcast_commit) sends a single update
+    /// immediately.
     pub lazy_commit: bool,
     /// The number of ticks after which the leader retries an in-flight snapshot whose outcome is
     /// unknown. With 0, the leader waits indefinitely for
@@ -128,8 +130,8 @@ impl Config {
         )?;
         if let ReadMode::Lease { ticks, drift_percent } = self.read_mode {
             rule(self.check_quorum, "lease reads require check_quorum")?;
-            // A follower's promise not to vote starts mid-tick, so it may expire up to one tick
-            // early. See `read.rs`.
+            // The lease must be shorter than the election timeout. A follower's promise not to vote
+            // starts mid-tick, so the promise may expire up to one tick early. See `read.rs`.
             rule(
                 0 < ticks && ticks < self.election_ticks,
                 "lease ticks must be greater than 0 and less than election_ticks",

@@ -6,9 +6,9 @@
 //! - **Pre-vote**: a node checks that it could win before it increments its term. A node that
 //!   rejoins after a partition therefore does not disrupt the group.
 //! - **CheckQuorum**: a leader steps down if it does not hear from a quorum. A node that has
-//!   recently heard from a leader ignores vote requests, except those of a leader transfer.
+//!   recently heard from a leader ignores vote requests, unless they are part of a leader transfer.
 //! - A vote is counted or sent only once it is durable. This includes the candidate's own vote.
-//!   Vote requests describe the candidate's log, so they also wait until it is persisted.
+//!   Vote requests describe the candidate's log, so they are not sent until that log is durable.
 
 use types::marks::{buggify, mutant, sometimes};
 
@@ -56,10 +56,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Shortens the election timeout after a voter has rejected this candidate.
     ///
-    /// Either another candidate is about to win, or the vote is split and any further wait prolongs
-    /// the outage. The response shows that messages are getting through, so a random delay of up to
-    /// half an election timeout is enough to separate the candidates. This requires pre-vote, which
-    /// keeps the retry from disrupting a new leader.
+    /// A rejection means that another candidate is about to win or that the vote is split. After a
+    /// split vote, waiting only prolongs the outage. The response shows that the network is
+    /// working, so a random delay of up to half an election timeout is enough to break the tie.
+    /// Does nothing without pre-vote, because the early retry could then disrupt a new leader.
     fn shorten_election_timeout(&mut self) {
         if self.config.pre_vote {
             let delay = 1 + self.rng.range(0, self.config.election_ticks / 2);
@@ -81,8 +81,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.conf.is_voter(self.config.id) && !self.log.has_unstable_snapshot()
     }
 
-    /// Returns whether this node must withhold its vote because a leader, or its lease, may depend
-    /// on that. This corresponds to `inLease` in etcd.
+    /// Returns whether this node must withhold its vote because it is the leader or has recently
+    /// heard from one. Leader leases depend on this promise. It corresponds to `inLease` in etcd.
     pub(crate) fn has_promised_not_to_vote(&self) -> bool {
         if !self.config.check_quorum {
             return false;
@@ -107,8 +107,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if NUMBER_MAX <= self.term || NUMBER_MAX / 2 <= self.log.last_index() {
             return; // Terms or indexes are nearly exhausted. A correct group never gets here.
         }
-        // Campaigning means voting for itself, which would break the promise that a leader's lease
-        // depends on.
+        // A candidate votes for itself. That vote would break this node's promise not to vote, and
+        // a leader's lease may depend on the promise.
         if campaign == Campaign::Timeout && self.has_promised_not_to_vote() {
             return;
         }
@@ -126,12 +126,12 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Returns whether a committed conf change is not yet applied. Campaigning would then count
-    /// votes in an outdated configuration.
+    /// Returns whether a committed conf change is not yet applied. A node must not campaign in that
+    /// state, because it would count votes in an outdated configuration.
     ///
-    /// A conf change is proposed only after the previous one is applied. If the log contains two,
-    /// the first is therefore committed even if the commit index was lost, and this function
-    /// advances the commit index to it.
+    /// A conf change is proposed only after the previous one is applied. If the log contains two
+    /// conf changes, the first must be committed, even if the commit index was lost in a crash. In
+    /// that case, this function also advances the commit index to the first change.
     fn has_unapplied_conf_change(&mut self) -> bool {
         match self.last_unapplied_conf_changes() {
             Ok((before, last)) => {
@@ -192,8 +192,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         last_term: u64,
         transfer: bool,
     ) -> Result<(), Error> {
-        // The promise to the old leader still holds if some other message has already advanced the
-        // term.
+        // The promise not to vote still applies if an earlier message has already advanced this
+        // node to the candidate's term.
         if !transfer && self.leader == 0 && self.has_promised_not_to_vote() {
             return Ok(());
         }
@@ -214,8 +214,11 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(())
     }
 
-    /// Tells a rejected candidate how much of its log is committed. Otherwise the last voter left
-    /// by a conf change could wait forever for the vote of a removed node that has a longer log.
+    /// Tells a rejected candidate how much of the candidate's log is committed.
+    ///
+    /// A conf change may have left the candidate as the only voter. If the candidate never learned
+    /// that the change is committed, it would wait forever for the vote of a removed node with a
+    /// longer log.
     fn send_committed(&mut self, to: u64, last_index: u64) {
         if mutant!("refusals_say_nothing") {
             return;
@@ -229,7 +232,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     /// Handles a commit index learned from a voter or candidate. If the local log contains the
-    /// entry at `index` with `term`, everything up to it is committed.
+    /// entry at `index` with `term`, commits all entries up to `index`.
     pub(crate) fn on_committed(&mut self, index: u64, term: u64) -> Result<(), Error> {
         let is_leader = matches!(self.role, Role::Leader(_));
         let is_newer = self.log.committed().min(self.peer_commit) < index;
@@ -271,7 +274,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Handles a vote response for the current term.
     pub(crate) fn on_vote_response(&mut self, from: u64, granted: bool) -> Result<(), Error> {
-        let Role::Candidate(votes) = &mut self.role else { return Ok(()) }; // Already decided.
+        let Role::Candidate(votes) = &mut self.role else { return Ok(()) }; // Election is over.
         votes.record(from, granted);
         self.count_votes();
         if !granted {
@@ -280,8 +283,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(())
     }
 
-    /// Handles a pre-vote response. A grant carries the future term that was requested, and a
-    /// rejection carries the current term.
+    /// Handles a pre-vote response. If the pre-vote is granted, `term` is the future term that this
+    /// node requested. If it is rejected, `term` is the voter's current term.
     pub(crate) fn on_pre_vote_response(
         &mut self,
         from: u64,
@@ -321,8 +324,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
                 self.become_candidate();
                 self.request_votes(Campaign::Timeout);
             }
-            // Wait until the candidate's own vote is durable. A leader sends messages before
-            // persisting, which is only safe if its term and vote survive a crash.
+            // Wait until the candidate's own vote is durable. A leader sends messages without
+            // waiting for its writes, so its term and vote must already be on disk.
             VoteResult::Won if votes.get(self.config.id) != Some(true) => {}
             VoteResult::Won => self.become_leader(),
         }

@@ -8,8 +8,8 @@ use types::codec::{DecodeError, Reader, Writer};
 
 use crate::membership::ConfState;
 
-/// The largest index or term accepted in a message. No real group reaches it, and it is far enough
-/// below `u64::MAX` that no addition in the core overflows.
+/// The largest index or term accepted in a message. No real group reaches this value, and it is far
+/// enough below `u64::MAX` that additions in the core cannot overflow.
 pub const NUMBER_MAX: u64 = u64::MAX >> 2;
 
 /// The type of a log entry.
@@ -51,8 +51,8 @@ impl Entry {
 
 /// The state that a node persists in addition to its log (Raft paper, figure 2).
 ///
-/// `term` and `vote` must be durable before they are revealed to other nodes. `commit` may be lost,
-/// because it can be relearned.
+/// `term` and `vote` must be durable before they are sent to other nodes. `commit` may be lost in a
+/// crash, because the node can relearn it from its peers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The latest term that the node has seen.

@@ -2,17 +2,17 @@
 
 use types::ErrorClass;
 
-/// An error from creating a node or stepping a message. A rejected message may advance the term,
-/// but it does not change the log.
+/// An error from [`Node::new`](crate::Node::new) or [`Node::step`](crate::Node::step). A rejected
+/// message may advance the term, but it does not change the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The settings are invalid. Correct them.
+    /// The settings are invalid and must be corrected.
     #[error("invalid raft config: {0}")]
     Config(&'static str),
     /// The stored state is not a valid Raft state. Stop the replica and inspect the disk.
     #[error("invalid raft state in storage: {0}")]
     State(&'static str),
-    /// No correct peer sends this message. Drop it and check the transport.
+    /// The message is invalid: a correct peer would never send it. Drop it and check the transport.
     #[error("malformed message: {0}")]
     Malformed(&'static str),
     /// The message is addressed to another node. Drop it.
@@ -27,20 +27,21 @@ pub enum Error {
     /// message.
     #[error("message from node {from}, which is not a member of the group")]
     UnknownPeer {
-        /// The id of the sending node.
+        /// The ID of the sending node.
         from: u64,
     },
-    /// Another node claims to be leader in the same term, or its log conflicts with a locally
-    /// committed entry. One of the two nodes has lost or altered durable state. Stop this replica
+    /// The sender claims to lead a term that already has another leader, or its log conflicts with
+    /// a locally committed entry. Some node has lost or altered durable state. Stop this replica
     /// and compare the logs.
     #[error("node {from} conflicts with the committed log at index {index}")]
     Divergence {
-        /// The id of the sending node.
+        /// The ID of the sending node.
         from: u64,
         /// The log index of the conflict.
         index: u64,
     },
-    /// A required storage read failed. Stop the replica.
+    /// A required storage read failed. Stop the replica if the error is [`StorageError::Failed`].
+    /// The other storage errors are retryable.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
@@ -69,8 +70,8 @@ pub enum StorageError {
     /// The requested entry does not exist yet, or the snapshot is still being generated.
     #[error("requested entry or snapshot is not available yet")]
     Unavailable,
-    /// The read failed. The core only skips the operation that needed the data, so the driver must
-    /// stop the replica.
+    /// The read failed. The core does not stop by itself: it only skips the operation that needed
+    /// the data. The driver must stop the replica.
     #[error("raft storage read failed: {0}")]
     Failed(String),
 }
@@ -103,7 +104,7 @@ pub enum ProposeError {
         uncommitted: usize,
     },
     /// An earlier conf change, or the first entry of this leader's term, is not applied yet. Retry
-    /// once it is.
+    /// after that entry is applied.
     #[error("a previous conf change may still be pending")]
     ConfChangePending,
     /// The conf change is invalid for the current configuration.

@@ -1,7 +1,7 @@
 //! Single-node invariants, checked after each operation on a [`Node`].
 //!
-//! The checks run in debug builds and with the `sim` feature. A violation panics, which stops the
-//! replica before it can do harm.
+//! The checks run in debug builds and with the `sim` feature. A violation causes a panic, so that
+//! the replica cannot continue with invalid state.
 
 use crate::{
     node::{Node, Rng},
@@ -54,8 +54,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if let Some(change) = log.unsynced_conf_change() {
             assert!(
                 committed < change,
-                "committed {committed} covers conf change {change} before the commit index is \
-                 durable"
+                "committed {committed} covers conf change entry {change} before the commit index \
+                 is durable"
             );
         }
         if !log.has_unstable_snapshot() {
@@ -89,7 +89,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
                 assert_eq!(
                     (self.leader, self.vote),
                     (id, id),
-                    "leader must have voted for itself and know itself as leader"
+                    "leader's `leader` and `vote` fields must both be its own ID"
                 );
                 let last = self.log.last_index();
                 assert!(
@@ -98,7 +98,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
                 );
                 assert!(
                     leader.progress.windows(2).all(|pair| pair[0].id < pair[1].id),
-                    "progress must be sorted by id without duplicates"
+                    "progress must be sorted by ID without duplicates"
                 );
                 for member in self.conf.members() {
                     assert!(

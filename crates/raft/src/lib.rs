@@ -1,4 +1,4 @@
-//! The Raft consensus algorithm. A group of nodes replicates a log, which survives as long as a
+//! The Raft consensus algorithm. A group of nodes replicates a log. The log survives as long as a
 //! majority of the nodes keep their disks.
 //!
 //! This crate contains only the algorithm. A [`Node`] is a pure state machine. The code that embeds
@@ -11,16 +11,18 @@
 //! # Protocol
 //!
 //! Time is divided into **terms**, each with at most one **leader**. A follower that does not hear
-//! from a leader for a randomized election timeout first runs a pre-vote. If that succeeds, it
-//! increments its term and requests votes. A candidate with a majority of the votes becomes leader.
-//! A node votes at most once per term, and only for a candidate whose log is at least as up to date
-//! as its own. Every leader therefore has all committed entries (see `election.rs`).
+//! from a leader for a randomized election timeout first runs a pre-vote. If the pre-vote succeeds,
+//! the node increments its term and requests votes. A candidate with a majority of the votes
+//! becomes leader. A node votes at most once per term, and only for a candidate whose log is at
+//! least as up to date as its own. Every leader therefore has all committed entries (see
+//! `election.rs`).
 //!
 //! The leader appends proposals to its log and replicates them to the followers. Each append
-//! carries the index and term of the preceding entry. A follower rejects the append if its log does
-//! not match there, and the leader then backtracks one term at a time. An entry of the leader's
-//! term is **committed** once a majority has persisted it, which also commits all earlier entries.
-//! A new leader appends an empty entry so that this happens promptly (see `replication.rs`).
+//! carries the index and term of the preceding entry. A follower rejects the append if its log
+//! lacks that entry, and the leader then backtracks one term at a time. An entry of the leader's
+//! term is **committed** once a majority has persisted it. Committing an entry also commits all
+//! earlier entries, so a new leader appends an empty entry to commit the entries of earlier terms
+//! promptly (see `replication.rs`).
 //!
 //! Reads do not go through the log. The leader confirms its leadership with a heartbeat round, or
 //! relies on a lease backed by the followers' promise not to vote for an election timeout (see
@@ -71,13 +73,13 @@
 //!
 //! The driver has these further obligations:
 //!
-//! - It stores the applied index and the configuration at that index atomically, and restarts the
-//!   node with both.
+//! - It stores the applied index and the configuration at that index atomically, and passes both to
+//!   the node on restart.
 //! - It bootstraps a group from a snapshot at an index above 0, so that members added later also
 //!   start from a snapshot. The log does not record the initial configuration, and a node without a
 //!   configuration accepts no entries.
-//! - It keeps a removed leader running until that leader has stepped down. Otherwise the group is
-//!   unavailable for up to an election timeout.
+//! - It keeps a removed leader running until that leader has stepped down. Stopping the leader
+//!   earlier makes the group unavailable for up to an election timeout.
 //! - After a pause, it delivers all overdue ticks before any other input. Lease reads are only safe
 //!   if the tick count is accurate.
 //!
@@ -89,20 +91,20 @@
 //!   persisted, whereas the thesis writes synchronously before responding. The leader's appends are
 //!   not held back (thesis 10.2.1).
 //! - Vote requests are held back too, because they describe a log that a crash could truncate.
-//! - A restarted node does not vote for an election timeout, because a leader lease may depend on
-//!   its earlier promise.
+//! - A restarted node does not vote for an election timeout. Before the restart, it may have
+//!   promised not to vote, and a leader's lease may still depend on that promise.
 //! - A follower that learns of a newer term from a candidate does not reset its election timer
 //!   unless it grants the vote.
 //! - Vote requests carry the candidate's commit index, and a node that rejects a vote reports how
-//!   much of the candidate's log is committed. The recipient may need that to apply the conf change
-//!   that lets it win, and there may be no leader to tell it.
-//! - A node neither applies a conf change nor reports it as committed until it has persisted a
-//!   commit index that covers it. This is the only case in which the commit index needs an fsync. A
-//!   removed node destroys itself, so a survivor that forgot the removal would wait forever for its
-//!   vote.
+//!   much of the candidate's log is committed. A node may have to apply a conf change before it can
+//!   win an election. Without a leader, it has no other way to learn that the change is committed.
+//! - A node neither applies a conf change nor reports it as committed until the node has persisted
+//!   a commit index that covers the change. This is the only case in which the commit index needs
+//!   an fsync. A removed node is destroyed, so a remaining node that lost the commit index in a
+//!   crash would wait forever for the removed node's vote.
 //! - A removed leader keeps leading until a majority of the remaining voters know that the removal
-//!   is committed. If the removal is a simple (non-joint) change, the leader does not apply it
-//!   until then.
+//!   is committed. If the removal is a simple (non-joint) change, the leader also delays applying
+//!   it until then.
 //! - A leader steps down if its disk stalls for an election timeout.
 //!
 //! # Not implemented

@@ -9,19 +9,19 @@
 //!   persisted ≤ submitted ≤ last
 //! ```
 //!
-//! The unstable suffix starts right after the last durable entry. Storage is therefore never asked
-//! for an entry that it could still lose, and new proposals are sent to followers from memory.
+//! The unstable suffix starts right after the last durable entry. The log therefore never reads a
+//! non-durable entry from storage, and new proposals are sent to followers from memory.
 //!
-//! Invariant: an entry counts as durable only if the completed write is still the latest write to
-//! its index. Truncation therefore also shortens the range that in-flight writes will confirm.
-//! Comparing terms would not be enough, because the same entry can be written, overwritten and
-//! written again (the ABA problem).
+//! Invariant: a completed write makes an entry durable only if the entry has not been replaced
+//! since that write was submitted. Truncation therefore also shortens the range that each in-flight
+//! write will confirm. Comparing terms would not be enough, because the same entry can be written,
+//! overwritten and written again (the ABA problem).
 //!
-//! Invariant: this node neither applies a conf change nor reports it as committed until it has
-//! persisted a commit index that covers it. Until then, `committed` stops just before the conf
-//! change, although `quorum_committed` may be higher. Otherwise a removed node could destroy itself
-//! while the remaining nodes crash and forget the commit. They would then wait forever for its
-//! vote.
+//! Invariant: this node neither applies a conf change nor reports it as committed until the node
+//! has persisted a commit index that covers the change. Until then, `committed` stops just before
+//! the conf change, although `quorum_committed` may be higher. Without this rule, a removed node
+//! could be destroyed before the remaining nodes have persisted the commit index. After a crash,
+//! they would wait forever for the removed node's vote.
 
 use std::collections::VecDeque;
 
@@ -42,13 +42,13 @@ pub(crate) struct Log<S> {
     /// The entries from `offset` onwards, which are not yet known to be durable.
     unstable: VecDeque<Entry>,
     offset: u64,
-    /// The cached term of the entry at `offset - 1`, which most appends to a follower are checked
-    /// against. If 0, the term is read from storage.
+    /// The cached term of the entry at `offset - 1`, or 0 if the term must be read from storage. A
+    /// follower checks most incoming appends against this entry.
     term_before: u64,
     /// A received snapshot that has not been included in a Ready yet.
     pending_snapshot: Option<Box<Snapshot>>,
-    /// The index and term of a snapshot that is not yet known to be durable. While set, it
-    /// supersedes the contents of storage.
+    /// The index and term of a snapshot that is not yet known to be durable. While this is set, the
+    /// snapshot supersedes the contents of storage.
     unstable_snapshot: Option<(u64, u64)>,
     submitted: u64,
     persisted: u64,
@@ -62,8 +62,8 @@ pub(crate) struct Log<S> {
     /// The indexes of the conf change entries after `durable_commit`.
     conf_changes: VecDeque<u64>,
     delivered: u64,
-    /// The index of an entry that removes this node and is being held back. Neither it nor later
-    /// entries are delivered until it is released.
+    /// The index of a committed conf change that removes this node and is being held back. That
+    /// entry and all later entries are not delivered until [`Log::release_removal`] is called.
     held: Option<u64>,
     applied: u64,
     writes: VecDeque<Write>,
@@ -73,8 +73,8 @@ pub(crate) struct Log<S> {
 #[derive(Debug)]
 pub(crate) struct Write {
     pub(crate) number: u64,
-    /// The last index that this write makes durable. Lowered if the log is truncated in the
-    /// meantime.
+    /// The last index that this write makes durable. It is lowered if the log is truncated while
+    /// the write is in flight.
     last: u64,
     /// The index of the snapshot in this write, or 0 if there is none.
     snapshot: u64,
@@ -179,8 +179,8 @@ impl<S: Storage> Log<S> {
         self.conf_changes.front().copied()
     }
 
-    /// Returns whether the commit index needs an fsync, because it has reached a conf change that
-    /// no in-flight write covers.
+    /// Returns whether the commit index needs an fsync. An fsync is needed when a conf change is
+    /// committed and no in-flight write contains a commit index that covers the change.
     pub(crate) fn must_sync_commit(&self) -> bool {
         let written = self.writes.back().map_or(0, |write| write.hard_state.commit);
         let change = self.conf_changes.front();
@@ -243,8 +243,8 @@ impl<S: Storage> Log<S> {
         }
     }
 
-    /// Returns the entries in `low..high` that fit in `max_bytes`, but at least one. Fails with the
-    /// same errors as [`Storage::entries`].
+    /// Returns the entries in `low..high` that fit in `max_bytes`, and always at least one entry.
+    /// Fails with the same errors as [`Storage::entries`].
     pub(crate) fn entries(
         &self,
         low: u64,
@@ -262,8 +262,8 @@ impl<S: Storage> Log<S> {
             return Ok(self.unstable_range(low, high, max_bytes));
         }
         let mut entries = self.storage.entries(low, high.min(self.offset), max_bytes)?;
-        // In-flight writes only replace entries from `offset` onwards, so the stored entries are
-        // current. Continue with the unstable entries if they fit.
+        // In-flight writes only replace entries from `offset` onwards, so the entries just read
+        // from storage are not stale. Add unstable entries if they fit in `max_bytes`.
         if self.offset < high && entries.len() as u64 == self.offset - low {
             let cost: usize = entries.iter().map(Entry::cost).sum();
             let left = max_bytes.saturating_sub(cost);
@@ -350,8 +350,9 @@ impl<S: Storage> Log<S> {
     }
 
     /// Returns the index and term of the last entry at or before `index` whose term is at most
-    /// `term`. This is the last point at which a log with `term` at `index` can match this one. If
-    /// the search reaches compacted entries, it stops and returns term 0 for unknown.
+    /// `term`. If another log has `term` at `index`, the two logs cannot match at any later
+    /// position up to `index`. If the search reaches compacted entries, it stops there and returns
+    /// term 0 (unknown).
     pub(crate) fn find_conflict_by_term(
         &self,
         index: u64,
@@ -391,8 +392,8 @@ impl<S: Storage> Log<S> {
         before < self.committed
     }
 
-    /// Records that commit index `index` is durable, which lets `committed` advance past the conf
-    /// changes that it covers.
+    /// Records that commit index `index` is durable. `committed` can then advance past the conf
+    /// changes up to `index`.
     fn advance_durable_commit(&mut self, index: u64) {
         self.durable_commit = self.durable_commit.max(index);
         while self.conf_changes.pop_front_if(|change| *change <= self.durable_commit).is_some() {}
@@ -485,14 +486,14 @@ impl<S: Storage> Log<S> {
         self.entries(low, high + 1, max_bytes).unwrap_or_default()
     }
 
-    /// Marks the next `count` entries as delivered. If `held` is set, holds back that entry and all
-    /// later ones.
+    /// Marks the next `count` entries as delivered. If `held_removal` is set, holds back the entry
+    /// at that index and all later entries.
     pub(crate) fn deliver(&mut self, count: usize, held: Option<u64>) {
         self.delivered += count as u64;
         self.held = held;
     }
 
-    /// Releases the held-back entry for delivery.
+    /// Allows the held-back removal entry to be delivered.
     pub(crate) fn release(&mut self) {
         self.held = None;
     }

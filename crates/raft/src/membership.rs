@@ -3,8 +3,8 @@
 //! As in etcd, a conf change takes effect when a node **applies** it. In the thesis, it takes
 //! effect when it is appended. Three rules make the apply-time approach safe:
 //!
-//! - At most one conf change is pending. The leader proposes one only after applying both the
-//!   previous conf change and the first entry of its own term (Ongaro, "bug in single-server
+//! - At most one conf change is pending. The leader proposes a conf change only after applying both
+//!   the previous conf change and the first entry of its own term (Ongaro, "bug in single-server
 //!   membership changes", 2015).
 //! - A node does not campaign while it has a committed conf change that it has not applied.
 //! - If a log contains several conf changes, all but the last are treated as committed.
@@ -40,7 +40,7 @@ pub struct ConfState {
 pub struct ConfChange {
     /// Whether and how the change uses joint consensus.
     pub transition: Transition,
-    /// The per-member changes. An empty list leaves the joint configuration.
+    /// The per-member changes. An empty list tells the group to leave its joint configuration.
     pub changes: Vec<ConfChangeSingle>,
     /// Driver-defined data, opaque to the core.
     pub context: Bytes,
@@ -52,9 +52,10 @@ pub enum Transition {
     /// Uses a simple change for one member, and behaves like `JointImplicit` for several.
     #[default]
     Auto,
-    /// Enters a joint configuration, which the leader leaves automatically.
+    /// Enters a joint configuration. The leader then automatically proposes leaving it.
     JointImplicit,
-    /// Enters a joint configuration, which lasts until the driver proposes an empty change.
+    /// Enters a joint configuration. The group stays in it until the driver proposes an empty
+    /// change.
     JointExplicit,
 }
 
@@ -63,11 +64,12 @@ pub enum Transition {
 pub struct ConfChangeSingle {
     /// The type of change.
     pub kind: ConfChangeKind,
-    /// The id of the affected node. A change with id 0 is ignored.
+    /// The ID of the affected node. A change with ID 0 is ignored.
     pub id: u64,
 }
 
-/// The type of change to a member. It has no effect if the member is already in the target state.
+/// The type of change to a member. A change has no effect if the member is already in the target
+/// state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ConfChangeKind {
     /// Adds a voter, or promotes a learner.
@@ -108,7 +110,7 @@ impl ConfState {
         self.is_voter(id) || self.is_learner(id)
     }
 
-    /// Returns the ids of all voters and learners, sorted and without duplicates.
+    /// Returns the IDs of all voters and learners, sorted and without duplicates.
     pub fn members(&self) -> Vec<u64> {
         let mut members = self.voters.clone();
         for &id in self.voters_outgoing.iter().chain(&self.learners) {

@@ -1,10 +1,11 @@
 //! The messages exchanged between the nodes of a group.
 //!
-//! Each message carries the sender's term. A receiver with a lower term adopts it, and a receiver
-//! with a higher term responds with its own. Messages may be lost, duplicated, delayed or
-//! reordered. They must not be forged or corrupted, so the transport protects them with a checksum.
-//! A message that no correct peer would send is rejected, either by [`Message::check`] or by a
-//! check against the receiver's state.
+//! Each message carries the sender's term. A receiver with a lower term adopts the sender's term. A
+//! receiver with a higher term responds with that higher term.
+//!
+//! Messages may be lost, duplicated, delayed or reordered. They must not be forged or corrupted, so
+//! the transport protects them with a checksum. A message that a correct peer would never send is
+//! rejected, either by [`Message::check`] or by a check against the receiver's state.
 
 use crate::{
     entry::{Entry, NUMBER_MAX, Snapshot},
@@ -14,9 +15,9 @@ use crate::{
 /// A message between two nodes of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// The id of the sending node.
+    /// The ID of the sending node.
     pub from: u64,
-    /// The id of the receiving node.
+    /// The ID of the receiving node.
     pub to: u64,
     /// The sender's term. A pre-vote request or grant carries the future term of the election
     /// instead.
@@ -57,9 +58,9 @@ pub enum MessageBody {
         last_index: u64,
         /// The term of the candidate's last entry.
         last_term: u64,
-        /// The candidate's commit index. A voter that has this entry can commit it without a
-        /// leader. The entry may be the conf change that the voter needs in order to win an
-        /// election.
+        /// The candidate's commit index. A voter that has the entry at this index can commit it
+        /// without hearing from a leader. The voter may need to apply that entry, if it is a conf
+        /// change, before the voter can win an election.
         commit: u64,
         /// The term of the entry at `commit`.
         commit_term: u64,
@@ -84,14 +85,14 @@ pub enum MessageBody {
         /// The term of the entry at `commit`.
         commit_term: u64,
     },
-    /// The response to a pre-vote request. A grant carries the requested term, and a rejection
-    /// carries the voter's term.
+    /// The response to a pre-vote request. `Message::term` is the requested term if the pre-vote is
+    /// granted, and the voter's current term if it is rejected.
     PreVoteResponse {
         /// Whether the vote would be granted.
         granted: bool,
     },
-    /// Tells a rejected candidate that the entry with this index and term is committed. This is the
-    /// counterpart of the commit index in a vote request.
+    /// Tells a rejected candidate that the entry with this index and term is committed. It has the
+    /// same purpose as `commit` in [`MessageBody::Vote`], but goes from voter to candidate.
     Committed {
         /// The lower of the voter's commit index and the candidate's last index.
         index: u64,
@@ -122,12 +123,12 @@ pub enum MessageBody {
     },
     /// A follower asks the leader for a read index (thesis 6.4).
     ReadIndex {
-        /// The request id, chosen by the follower. Ids are not reused, even across restarts.
+        /// The request ID, chosen by the follower. IDs are not reused, even across restarts.
         id: u64,
     },
     /// The leader's response to a read index request.
     ReadIndexResponse {
-        /// The id of the request.
+        /// The ID of the request.
         id: u64,
         /// The index that must be applied before serving the read, or `None` if the leader rejected
         /// the request.
@@ -138,8 +139,8 @@ pub enum MessageBody {
 /// A follower's hint about the last position at which its log may match the leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RejectHint {
-    /// The last index, up to the rejected one, whose term in the follower's log is at most the
-    /// append's `log_term`.
+    /// The highest index, up to the rejected append's `index`, at which the follower's entry has a
+    /// term no higher than the append's `log_term`.
     pub index: u64,
     /// The term of the follower's entry at `index`.
     pub term: u64,
@@ -147,7 +148,8 @@ pub struct RejectHint {
 
 impl RejectHint {
     /// The hint sent by a follower that has no configuration and therefore needs a snapshot. The
-    /// log records only conf changes, not the initial configuration.
+    /// follower cannot catch up from the log, because the log records only conf changes, not the
+    /// initial configuration.
     pub const NEEDS_SNAPSHOT: RejectHint = RejectHint { index: 0, term: NUMBER_MAX };
 }
 
@@ -262,7 +264,7 @@ impl Message {
     ) -> Result<(), Error> {
         check_numbers(&[index, commit])?;
         if (index == 0) != (log_term == 0) {
-            return Err(Error::Malformed("append has only one of index and log_term set to 0"));
+            return Err(Error::Malformed("append index and log_term must be both zero or both non-zero"));
         }
         let (mut last_index, mut last_term) = (index, log_term);
         for entry in entries {

@@ -1,11 +1,11 @@
-//! Mutants: well-known Raft bugs that the `mutants` feature can inject. They measure how effective
-//! the tests are. The simulator must detect every one of them.
+//! Mutants: well-known Raft bugs that the `mutants` feature can inject to measure how effective the
+//! tests are. The simulator must detect every mutant.
 
 /// The name and description of each mutant. Enable one at a time with `types::marks::set_mutant`.
 pub const MUTANTS: &[(&str, &str)] = &[
     (
         "acts_on_unsynced_change",
-        "a removed node is destroyed while the remaining nodes can still forget the removal",
+        "a node applies a conf change before the commit index that covers the change is durable",
     ),
     ("append_skips_prev_check", "a follower accepts an append whose previous entry does not match"),
     ("apply_before_persist", "committed entries are applied before they are locally durable"),
@@ -15,7 +15,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
         "commit_older_term_by_counting",
         "an entry from an older term is committed by counting replicas",
     ),
-    ("conf_change_applied_twice", "a conf change is delivered for applying twice"),
+    ("conf_change_applied_twice", "a conf change is delivered to the driver twice"),
     ("heartbeat_commits_unmatched", "a heartbeat commits entries past the follower's match index"),
     ("ignore_vote_persistence", "a vote is lost on restart"),
     (
@@ -44,11 +44,11 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ),
     (
         "refusals_say_nothing",
-        "vote rejections omit the commit index, so the last voter never learns of a conf change",
+        "vote rejections omit the commit index, so a sole remaining voter misses a conf change",
     ),
     (
         "restart_forgets_promise",
-        "a restarted node votes while a lease still depends on its promise not to",
+        "a restarted node votes immediately, although a leader's lease may still be valid",
     ),
     ("send_before_sync", "responses and votes are sent before they are persisted"),
     ("snapshot_keeps_old_conf", "restoring a snapshot keeps the old configuration"),

@@ -50,8 +50,8 @@ pub struct Node<S, R> {
     /// The randomized election timeout. The node campaigns when `election_elapsed` reaches it.
     pub(crate) election_timeout: u32,
     /// Ticks since the last message from any leader. While this is below `election_ticks`, the node
-    /// has promised not to vote. Leases depend on that promise, so it ends only with time and not
-    /// with a term change.
+    /// has promised not to vote. Leases depend on that promise, so a term change does not reset
+    /// this counter.
     pub(crate) ticks_since_leader: u32,
 
     /// The highest commit index reported by another node.
@@ -59,7 +59,7 @@ pub struct Node<S, R> {
 
     /// Read index requests that were forwarded to the leader and await a response.
     pub(crate) forwarded: Vec<ForwardedRead>,
-    /// The id for the next forwarded read index request.
+    /// The ID for the next forwarded read index request.
     pub(crate) next_read_id: u64,
 
     pub(crate) messages: Vec<Message>,
@@ -89,7 +89,7 @@ pub(crate) struct ForwardedRead {
 /// A point-in-time view of a node's state, for diagnostics, metrics and scheduling.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// The node id.
+    /// The node ID.
     pub id: u64,
     /// The current term.
     pub term: u64,
@@ -111,7 +111,7 @@ pub struct Status {
     pub applied: u64,
     /// The current configuration.
     pub conf: ConfState,
-    /// The replication progress of each member, including the leader, sorted by id. Empty unless
+    /// The replication progress of each member, including the leader, sorted by ID. Empty unless
     /// this node is the leader.
     pub peers: Vec<PeerStatus>,
     /// The target of the pending leader transfer, or 0 if none.
@@ -123,7 +123,7 @@ pub struct Status {
 /// The replication progress of one member, as tracked by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// The member's node id.
+    /// The member's node ID.
     pub id: u64,
     /// The highest index that the member is known to have persisted.
     pub matched: u64,
@@ -170,13 +170,13 @@ impl<S: Storage, R: Rng> Node<S, R> {
                 "hard state term is below the last log term: the hard state was lost",
             ));
         }
-        // Read request ids must not repeat after a restart. They are not persisted, so start from a
+        // Read request IDs must not repeat after a restart. They are not persisted, so start from a
         // random epoch.
         let epoch = u64::from(rng.range(0, u32::MAX));
         let prev_hard_state = HardState { commit: log.committed(), ..hard_state };
         // Before the restart, this node may have promised not to vote, and a leader's lease may
-        // still depend on that. A stored vote for itself does not rule this out, because another
-        // candidate may have won.
+        // still depend on that promise. This applies even if the node voted for itself, because
+        // another candidate may have won the election.
         let has_promised = matches!(config.read_mode, ReadMode::Lease { .. })
             && config.first_term < hard_state.term
             && !types::marks::mutant!("restart_forgets_promise");
@@ -233,9 +233,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Prepares the node for a period without ticks while its group is idle.
     ///
-    /// A leader drops its lease, which is measured in ticks, and must contact a quorum before the
-    /// next read. It sends its next heartbeat one full interval after ticks resume. A follower
-    /// keeps its promise not to vote.
+    /// A leader drops its lease, because the lease is measured in ticks. It must then contact a
+    /// quorum before the next read, and sends its next heartbeat one full interval after ticks
+    /// resume. A follower keeps its promise not to vote.
     pub fn hibernate(&mut self) {
         self.invalidate_lease();
         if let Role::Leader(leader) = &mut self.role {
@@ -252,7 +252,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Advances a non-leader's election timers by `ticks` that elapsed during hibernation without
+    /// Advances the election timers by `ticks`, the time that the node spent hibernating without
     /// contact from the leader. Does nothing on a leader.
     pub fn add_missed_ticks(&mut self, ticks: u32) {
         if !matches!(self.role, Role::Leader(_)) {
@@ -261,8 +261,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Returns whether the node may need ticks to make progress. That is the case during pending
-    /// reads, a leader transfer, a conf change or an election, and while no leader is known.
+    /// Returns whether the node may need ticks to make progress. It needs them while a read, leader
+    /// transfer, conf change or election is pending, and while no leader is known.
     pub fn needs_ticks(&self) -> bool {
         let has_pending_leader_work = self.role.leader().is_some_and(|leader| {
             leader.transfer.is_some()
@@ -324,9 +324,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Proposes a command and returns the index and term of its entry. The proposal has succeeded
-    /// if an entry with that index and term is committed. It has been lost if the committed entry
-    /// at that index has another term.
+    /// Proposes a command and returns the index and term of its entry. The proposal succeeds if an
+    /// entry with that index and term is committed. The proposal is lost if the committed entry at
+    /// that index has a different term.
     ///
     /// Nothing is sent until the next [`Node::ready`], so proposals made between two Readies are
     /// batched.
@@ -400,7 +400,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Returns the replication progress of each member, including the leader, sorted by id. Empty
+    /// Returns the replication progress of each member, including the leader, sorted by ID. Empty
     /// unless this node is the leader.
     pub fn peers(&self) -> impl Iterator<Item = PeerStatus> + '_ {
         let progress = self.role.leader().map_or(&[][..], |leader| &leader.progress);
@@ -428,7 +428,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.log.last_index()
     }
 
-    /// Returns the node id.
+    /// Returns the node ID.
     pub fn id(&self) -> u64 {
         self.config.id
     }
@@ -469,8 +469,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         &mut self.log.storage
     }
 
-    /// Compares the message's term with the local term, and becomes a follower if the message
-    /// starts a newer term. Returns whether the message should be processed further.
+    /// Compares the message's term with the local term, and becomes a follower if the message has a
+    /// newer term. Returns whether the message should be processed further.
     fn check_message_term(&mut self, message: &Message) -> bool {
         if message.term == self.term {
             return true;
@@ -506,13 +506,14 @@ impl<S: Storage, R: Rng> Node<S, R> {
     fn respond_to_stale_term(&mut self, message: &Message) {
         let body = match message.body {
             MessageBody::Append { .. } => {
-                // No follower rejects index 0, so the sender ignores this response if it has since
-                // become leader of the current term.
+                // Respond with index 0 instead of the append's index. The sender may since have
+                // become leader of the current term, and a leader ignores a rejection of index 0 as
+                // stale.
                 let reject = Some(RejectHint { index: 0, term: 0 });
                 MessageBody::AppendResponse { index: 0, commit: 0, reject }
             }
-            // Do not echo the round. The sender may have become leader of the current term, in
-            // which round numbers start over.
+            // Do not echo the round number. The sender may since have become leader of the current
+            // term. Round numbers restart in each term, so an old number could confirm a new round.
             MessageBody::Heartbeat { .. } => MessageBody::HeartbeatResponse { round: 0 },
             MessageBody::Snapshot(_) => {
                 let commit = self.log.committed();
@@ -528,8 +529,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Queues a message in the current term.
     ///
     /// A leader's messages can be sent before its Ready is persisted, because its term and vote
-    /// were durable before it was elected. Messages from other roles promise durable state, so they
-    /// wait for the write.
+    /// were durable before it was elected. In other roles, a message may acknowledge a vote or
+    /// entries, so it is not sent until the Ready is persisted.
     pub(crate) fn send(&mut self, to: u64, body: MessageBody) {
         let message = Message { from: self.config.id, to, term: self.term, body };
         match self.role {

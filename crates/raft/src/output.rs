@@ -12,17 +12,19 @@ use crate::{
     storage::Storage,
 };
 
-/// How far the persisted commit index may lag before it is written along with new entries.
+/// The commit index is written along with new entries once the persisted commit index lags by this
+/// many entries.
 ///
 /// A commit index change alone usually does not justify a write, because a restarted node relearns
-/// it. This bound limits how many committed entries the restart has to scan.
+/// the commit index from its peers. This bound limits how many committed entries a node has to scan
+/// on restart.
 const COMMIT_LAG: u64 = 16;
 
 impl<S: Storage, R: Rng> Node<S, R> {
     /// Returns whether [`Node::ready`] has work for the driver.
     ///
     /// The Ready can still be empty if a follower needs a snapshot that the storage has not
-    /// generated yet. This function then returns false until the next input.
+    /// generated yet. After such an empty Ready, this function returns false until the next input.
     pub fn has_ready(&self) -> bool {
         !self.messages.is_empty()
             || !self.messages_after_persist.is_empty()
@@ -40,9 +42,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Returns the pending work. See [`Ready`] for its four steps.
     ///
-    /// The driver must write step 1 to storage before calling any other method, so that the node
-    /// can read it back. The write does not have to be durable yet, and the driver may take further
-    /// Readies in the meantime.
+    /// The driver must write the data of step 1 to storage before calling any other method, so that
+    /// the node can read the data back. The write does not have to be durable yet, and the driver
+    /// may take further Readies while the write is in flight.
     pub fn ready(&mut self) -> Ready {
         self.send_appends();
         self.send_read_round();
@@ -104,8 +106,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         ready
     }
 
-    /// Returns the next committed entries to apply. Holds back this node's own removal until the
-    /// remaining voters know that it is committed.
+    /// Returns the next committed entries to apply. Holds back an entry that removes this node
+    /// until the remaining voters know that the entry is committed.
     fn deliver(&mut self) -> Vec<Entry> {
         if self.log.held().is_some_and(|index| self.is_removal_known(index)) {
             self.log.release();
@@ -151,9 +153,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.check_invariants();
     }
 
-    /// Announces a commit index that advanced because it became durable. A leader notifies its
-    /// followers. A follower notifies its leader, which may be waiting for that before it applies
-    /// its own removal.
+    /// Announces that the commit index has advanced past a conf change after an fsync. A leader
+    /// notifies its followers. A follower notifies its leader, because a removed leader waits for
+    /// this report before applying its own removal.
     fn announce_durable_commit(&mut self) {
         match self.role {
             Role::Leader(_) => self.schedule_appends(),

@@ -34,16 +34,16 @@ pub(crate) struct Progress {
     /// drops to 1 after a rejection and grows by 1 with each response that advances `matched`, like
     /// TCP slow start (RFC 5681).
     ///
-    /// If the network reorders messages, the follower rejects appends that arrive early. Resending
-    /// a full window after each rejection would cause ever more rejections.
+    /// If the network reorders messages, the follower rejects appends that arrive out of order.
+    /// Resending a full window after each rejection would multiply the rejections.
     pub(crate) congestion_window: usize,
     /// Whether the follower has responded since the last quorum check.
     pub(crate) is_active: bool,
     /// The tick of the follower's last response. Initially, the tick at which the leader started
     /// tracking the follower.
     pub(crate) last_contact: u64,
-    /// Whether the follower has reported that it has no configuration and has not been sent a
-    /// snapshot since.
+    /// Whether the follower needs a snapshot because it has reported an empty configuration.
+    /// Cleared when the snapshot is sent.
     pub(crate) needs_snapshot: bool,
 }
 

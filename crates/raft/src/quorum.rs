@@ -16,8 +16,8 @@ pub(crate) enum VoteResult {
     Pending,
 }
 
-/// Returns the largest value that a quorum has reached, where `value` gives each voter's value,
-/// such as its match index. A joint configuration needs a majority of both voter sets.
+/// Returns the largest value that a quorum of voters has reached. `value` returns each voter's
+/// value, such as its match index. A joint configuration needs a majority of both voter sets.
 pub(crate) fn quorum_value(conf: &ConfState, value: impl Fn(u64) -> u64) -> u64 {
     let incoming = if mutant!("learner_counts_in_quorum") {
         majority_value(&conf.members(), &value)
@@ -50,8 +50,8 @@ pub(crate) fn tally(conf: &ConfState, vote: impl Fn(u64) -> Option<bool>) -> Vot
 fn majority_value(voters: &[u64], value: impl Fn(u64) -> u64) -> u64 {
     let pick = |values: &mut [u64]| {
         values.sort_unstable();
-        // In ascending order, `n / 2 + 1` values are at or after this position, so a majority has
-        // reached it.
+        // The values are in ascending order, and `n / 2 + 1` of them are at or after this position.
+        // A majority has therefore reached the value at this position.
         values[(values.len() - 1) / 2]
     };
     match voters.len() {

@@ -11,11 +11,11 @@
 //! # Lease reads
 //!
 //! A **lease** avoids the heartbeat round. A follower that has heard from its leader does not vote
-//! for an election timeout. Once a quorum acknowledges a round, no other leader can be elected for
-//! that long, counted from when the round was *sent* and reduced by clock drift. With
-//! `drift_percent` d, the lease is valid while `elapsed × (100 + d) ≤ 100 × ticks`. An entry that a
-//! quorum acknowledges counts as a round sent at the time the entry was appended (see
-//! `appended.rs`).
+//! for an election timeout. Once a quorum acknowledges a round, no other leader can be elected
+//! until an election timeout after the round was *sent*. The lease is shortened to allow for clock
+//! drift: with `drift_percent` d, it is valid while `elapsed × (100 + d) ≤ 100 × ticks`. When a
+//! quorum acknowledges an entry, the lease is also extended, starting from the tick at which the
+//! entry was appended (see `appended.rs`).
 //!
 //! Ticks are coarse. The current tick is already partly over, and a follower's promise may start
 //! just before a tick ends. The leader therefore adds one tick to `elapsed`, and `ticks` must be
@@ -43,15 +43,15 @@ use crate::{
     storage::Storage,
 };
 
-/// The maximum number of pending reads per node. Further reads are rejected, so a driver with that
-/// many should batch them into one read index request.
+/// The maximum number of pending reads per node. Further reads are rejected. A driver with this
+/// many concurrent reads should batch them into one read index request.
 const PENDING_READS_MAX: usize = 1 << 16;
 
 /// The maximum number of unconfirmed heartbeat rounds whose send tick is tracked. Older rounds do
-/// not extend the lease, which would have expired by then anyway.
+/// not extend the lease, because a lease based on them would already have expired.
 const ROUNDS_MAX: usize = 64;
 
-/// The leader's basis for serving a read locally, without contacting other nodes.
+/// A leader's permission to serve reads locally, without contacting other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Lease {
     /// There is no lease.
@@ -120,8 +120,8 @@ impl Reads {
         self.round
     }
 
-    /// Extends the lease, given that a quorum has promised not to vote from tick `since` onwards.
-    /// Only a mutant uses `now`.
+    /// Extends the lease so that it runs from tick `since`. A quorum must have promised not to vote
+    /// from that tick onwards. Only the `lease_from_the_answer` mutant uses `now`.
     pub(crate) fn extend_lease(&mut self, since: u64, now: u64) {
         let from = if mutant!("lease_from_the_answer") { now } else { since };
         self.lease_from = self.lease_from.max(Some(from));
@@ -222,9 +222,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         {
             return false;
         }
-        // A conf change may remove this leader and leave a single voter, which does not wait for
-        // leases to expire after a restart. Suspend the lease as soon as other nodes can learn that
-        // the change is committed.
+        // A conf change may remove this leader and leave a single voter. A sole voter does not wait
+        // for leases to expire after it restarts. Suspend the lease as soon as other nodes can
+        // learn that the change is committed.
         let has_unapplied_conf_change = leader.term_start_index < leader.pending_conf_index
             && self.log.applied() < leader.pending_conf_index
             && leader.pending_conf_index <= self.log.committed();
@@ -238,9 +238,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     /// Returns the current lease, so that other threads can serve local reads.
     ///
-    /// Such a thread must check expiry with its own clock. The lease runs from the start of the
-    /// tick in which the round was sent. It must expire before the election timeout minus one tick
-    /// and minus clock drift. A leader has no lease until it has committed an entry in its term.
+    /// Each reader thread must check expiry with its own clock. The lease runs from the start of
+    /// the tick in which the heartbeat round was sent. Its duration must be less than the election
+    /// timeout, minus one tick and a margin for clock drift. A leader has no lease until it has
+    /// committed an entry in its term.
     pub fn lease(&self) -> Lease {
         let Role::Leader(leader) = &self.role else { return Lease::None };
         let id = self.config.id;
@@ -257,15 +258,15 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
     }
 
-    /// Returns whether this node is the leader and a follower has requested a read index in its
-    /// term.
+    /// Returns whether this node is the leader and a follower has requested a read index in the
+    /// current term.
     ///
     /// A follower may have applied more entries than the leader. Once this returns true, the driver
     /// must therefore apply all committed entries before it serves a lease read. Otherwise the
-    /// leader could return older data than a follower already has.
+    /// leader could return older data than a follower has already returned.
     ///
-    /// A follower whose read index comes from an earlier term must not expose entries of this term
-    /// (see [`ReadState::term`]).
+    /// A follower whose read index comes from an earlier term must not expose entries of the
+    /// current term (see [`ReadState::term`]).
     pub fn serves_followers(&self) -> bool {
         self.role.leader().is_some_and(|leader| leader.reads.serves_followers)
     }
@@ -282,8 +283,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         })
     }
 
-    /// Starts a heartbeat round for the queued reads, unless earlier reads are still waiting for
-    /// theirs.
+    /// Starts a heartbeat round for the queued reads, unless earlier reads are still waiting for an
+    /// in-flight round.
     pub(crate) fn send_read_round(&mut self) {
         if self.needs_read_round() {
             self.broadcast_heartbeat();
@@ -382,7 +383,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Invalidates the lease until a quorum acknowledges a round or entry sent after this call.
     ///
     /// The driver must call this if it was paused and will not deliver all missed ticks. The lease
-    /// is measured in ticks, so it would otherwise outlast its real duration.
+    /// is measured in ticks, so missed ticks would make it last too long in real time.
     pub fn invalidate_lease(&mut self) {
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.lease_from = None;

@@ -6,12 +6,12 @@
 //!    driver calls [`Node::persisted`](crate::Node::persisted).
 //! 2. **Send** `messages`, without waiting for the write.
 //! 3. **Send** `messages_after_persist` once this Ready and all earlier ones are durable. These
-//!    messages promise a vote, an entry or a term that must survive a crash.
+//!    messages acknowledge a vote, an entry or a term that must survive a crash.
 //! 4. **Apply** `committed` in order. These entries are already durable on this node. Serve each of
 //!    `reads` once its index is applied.
 //!
 //! Readies are numbered from 1, and several may be in flight. The driver must process every Ready.
-//! Dropping one corrupts the node's state unless the node is restarted.
+//! If it drops a Ready, the node's state is inconsistent and the node must be restarted.
 
 use crate::entry::{Entry, HardState, Snapshot};
 use crate::message::Message;
@@ -22,17 +22,17 @@ use crate::message::Message;
 pub struct Ready {
     /// The sequence number to pass to [`Node::persisted`](crate::Node::persisted).
     pub number: u64,
-    /// Step 1: the hard state to persist. Set if the term or vote changed, with a snapshot, or if
-    /// the commit index needs to be written.
+    /// Step 1: the hard state to persist. Set if the term or vote has changed, if the Ready
+    /// contains a snapshot, or if the commit index needs to be written.
     pub hard_state: Option<HardState>,
-    /// Step 1: the entries to append. They replace all stored entries from the first one's index
+    /// Step 1: the entries to append. They replace all stored entries from `entries[0].index`
     /// onwards.
     pub entries: Vec<Entry>,
     /// Step 1: a snapshot that replaces the entire log and the state machine. Apply it before
     /// appending `entries`.
     pub snapshot: Option<Snapshot>,
-    /// Whether step 1 has data, which requires an fsync. If false, this Ready is durable as soon as
-    /// all earlier ones are.
+    /// Whether step 1 has any data to write and fsync. If false, this Ready is durable as soon as
+    /// all earlier Readies are.
     pub must_sync: bool,
     /// Step 2: messages that may be sent before step 1 is durable.
     pub messages: Vec<Message>,
@@ -42,8 +42,8 @@ pub struct Ready {
     pub committed: Vec<Entry>,
     /// Step 4: reads that may be served once their index is applied.
     pub reads: Vec<ReadState>,
-    /// The contexts of read index requests that failed because leadership changed, the leader
-    /// rejected them, or they timed out. They can be retried.
+    /// The contexts of the read index requests that failed. A request fails if leadership changes,
+    /// if the leader rejects it, or if it times out. Failed requests can be retried.
     pub reads_rejected: Vec<u64>,
     /// The new role and leader, if either has changed.
     pub role: Option<RoleState>,
@@ -58,8 +58,8 @@ pub struct ReadState {
     /// The index that must be applied before serving the read.
     pub index: u64,
     /// The term in which the read index was obtained. The read must not expose entries from a later
-    /// term. That term's leader does not know about this read, and could still serve older data
-    /// (see [`Node::serves_followers`](crate::Node::serves_followers)).
+    /// term. The leader of the later term does not know about this read, and could afterwards serve
+    /// older data (see [`Node::serves_followers`](crate::Node::serves_followers)).
     pub term: u64,
 }
 

@@ -5,9 +5,9 @@
 //! that it needs. The message count therefore scales with the number of Readies, not the number of
 //! proposals. The leader persists the entries in the same Ready, in parallel with replication.
 //!
-//! A follower that rejects an append returns a hint: the last position at which, judging by terms,
-//! the logs may match. The leader runs the same search in its own log. Each round trip thus skips a
-//! whole term (Raft paper, end of 5.3).
+//! A follower that rejects an append returns a hint: the last position at which the two logs may
+//! match, based on the terms of the follower's entries. Starting from the hint, the leader searches
+//! its own log in the same way. Each round trip thus skips a whole term (Raft paper, end of 5.3).
 
 use bytes::Bytes;
 use types::marks::{buggify, mutant, sometimes};
@@ -163,8 +163,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         }
         let matched = index + entries.len() as u64;
         if matched < self.log.committed() {
-            // The append is stale. The log matches the leader's up to the commit index, so
-            // acknowledge that.
+            // The append is stale. The local log matches the leader's log up to the commit index,
+            // so acknowledge the commit index.
             return self.send_append_response(from, self.log.committed(), None);
         }
         if !self.log.match_term(index, log_term)?
@@ -184,9 +184,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.send_append_response(from, matched, None)
     }
 
-    /// Advances the commit index to `index`, which the driver learned from the current leader
-    /// outside of Raft messages. The leader must have confirmed both that `index` is committed and
-    /// that this node has acknowledged it.
+    /// Advances the commit index to `index`. The driver calls this when it learns the index from
+    /// the current leader outside of Raft messages. The leader must have confirmed that `index` is
+    /// committed and that this node's log matches up to `index`.
     pub fn learn_commit(&mut self, index: u64) {
         self.record_peer_commit(index.min(self.log.last_index()));
         self.check_invariants();
@@ -295,7 +295,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
     ///
     /// Only entries from the leader's own term are committed by counting replicas. Earlier entries
     /// commit along with them. Figure 8 of the Raft paper shows how committed entries could be lost
-    /// otherwise.
+    /// without this rule.
     pub(crate) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let candidate = quorum::quorum_value(&self.conf, |id| {
@@ -357,8 +357,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             || leader.removed_at.is_some()
             || leader.transfer.is_some();
         if self.config.heartbeat_ticks <= leader.heartbeat_elapsed {
-            // Skip the heartbeat if every follower has acknowledged a recently appended entry,
-            // which proves that it has heard from this leader.
+            // Skip the heartbeat if every follower has acknowledged a recently appended entry. Each
+            // acknowledgement proves that the follower has recently heard from this leader.
             let id = self.config.id;
             let others = leader.progress.iter().filter(|progress| progress.id != id);
             let min_matched = others.map(|progress| progress.matched).min();
@@ -410,7 +410,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         if mutant!("heartbeat_commits_unmatched") {
             self.record_peer_commit(commit.min(last));
         } else if last < commit {
-            // This node acknowledged entries up to `commit`, so its disk has lost durable entries.
+            // This node has acknowledged entries up to `commit` but no longer has them, so its disk
+            // has lost durable entries.
             return Err(Error::Divergence { from, index: commit });
         } else {
             self.record_peer_commit(commit);
@@ -436,8 +437,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         let is_behind = progress.matched < last || progress.committed < awaited_commit;
         match &mut progress.state {
             ProgressState::Probe { is_paused } => *is_paused = false,
-            // Pipelined appends may have been lost. If they were not, the probe costs only one
-            // empty append.
+            // Pipelined appends may have been lost, so probe a lagging follower. If nothing was
+            // lost, the probe costs only one empty append.
             ProgressState::Replicate { must_probe, .. } => *must_probe = is_behind,
             ProgressState::Snapshot { .. } => {}
         }
@@ -449,8 +450,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 
     /// Sends the commit index to the followers in the next Ready, overriding
-    /// [`Config::lazy_commit`]. Use this for entries that followers should apply promptly, unlike
-    /// ordinary writes.
+    /// [`Config::lazy_commit`]. Use this after committing an entry that followers should apply
+    /// promptly. Ordinary writes do not need it.
     pub fn broadcast_commit(&mut self) {
         let committed = self.log.committed();
         if let Role::Leader(leader) = &mut self.role
@@ -469,8 +470,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 }
 
-/// Returns whether the follower needs an append and flow control allows one. Commit indexes up to
-/// `commit_to_send` justify an append even without entries.
+/// Returns whether the follower needs an append and flow control allows one. An append without
+/// entries is needed if the follower has not yet been sent the commit index `commit_to_send`.
 fn should_send_append<S: Storage>(
     progress: &Progress,
     log: &Log<S>,
@@ -541,8 +542,8 @@ impl Leader {
     /// send.
     fn commit_to_send<S: Storage>(&self, log: &Log<S>, config: &Config) -> u64 {
         let committed = log.committed();
-        // Bypass `lazy_commit` for the first commit of the term, and whenever follower reads, a
-        // removal or a transfer depend on the commit index.
+        // Bypass `lazy_commit` for the first commit of the term. Also bypass it while follower
+        // reads, this leader's removal or a leader transfer depend on the commit index.
         let is_urgent = self.reads.serves_followers
             || self.commit_to_send < self.term_start_index
             || self.removed_at.is_some()

@@ -39,7 +39,7 @@ pub(crate) struct Votes(pub(crate) Vec<(u64, bool)>);
 /// The state that only a leader keeps.
 #[derive(Debug)]
 pub(crate) struct Leader {
-    /// The progress of each member, sorted by id. Includes the leader even if it has been removed.
+    /// The progress of each member, sorted by ID. Includes the leader even if it has been removed.
     pub(crate) progress: Vec<Progress>,
     /// The index of the no-op entry that starts this leader's term.
     pub(crate) term_start_index: u64,
@@ -119,12 +119,12 @@ impl Leader {
 }
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// Becomes a follower of `leader` (0 if unknown) in `term`, which must not be lower than the
+    /// Becomes a follower of `leader` (0 if unknown) in `term`. `term` must not be lower than the
     /// current term. The vote is kept if the term is unchanged.
     ///
-    /// A follower that only learns of a newer term keeps its election timer running (Raft paper
-    /// 5.2). Otherwise a candidate that cannot win could keep resetting the timers of nodes with
-    /// longer timeouts, and they would never campaign.
+    /// A follower that learns of a newer term but not of a leader keeps its election timer running
+    /// (Raft paper 5.2). If the timer were reset, a candidate that cannot win could keep nodes with
+    /// longer timeouts from ever campaigning.
     pub(crate) fn become_follower(&mut self, term: u64, leader: u64) {
         assert!(self.term <= term, "term must not decrease");
         let keeps_election_timer = leader == 0 && matches!(self.role, Role::Follower);
@@ -158,7 +158,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.reset_election_timeout();
     }
 
-    /// Increments the term and votes for itself. The vote is counted once it is durable.
+    /// Becomes a candidate: increments the term and casts this node's vote for itself. The vote is
+    /// counted once it is durable.
     pub(crate) fn become_candidate(&mut self) {
         assert!(
             !matches!(self.role, Role::Leader(_)),
@@ -200,8 +201,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
             sent_timeout_now: false,
             reads: Reads::default(),
             uncommitted_bytes: 0,
-            // An earlier leader may have left a pending conf change. Block new ones until the no-op
-            // is applied.
+            // An earlier leader may have left a pending conf change. Block new conf changes until
+            // this term's no-op entry is applied.
             pending_conf_index: term_start_index,
             removed_at: None,
         }));
@@ -212,8 +213,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.update_own_progress();
     }
 
-    /// Sets the leader's own match index to its persisted index, so that it counts towards the
-    /// quorum like a follower.
+    /// Sets the leader's own match index to its persisted index, so that the leader counts towards
+    /// the quorum like a follower.
     pub(crate) fn update_own_progress(&mut self) {
         let (last, id, now) = (self.log.last_index(), self.config.id, self.now);
         let durable = if mutant!("leader_counts_unsynced") { last } else { self.log.persisted() };

@@ -1,8 +1,7 @@
 //! Snapshot handling (Raft paper, section 7): restoring a snapshot on a follower, and tracking a
 //! sent snapshot on the leader.
 //!
-//! `replication.rs` decides when to send a snapshot, which is when a follower needs compacted
-//! entries.
+//! The leader sends a snapshot when a follower needs compacted entries (see `replication.rs`).
 
 use types::marks::{mutant, sometimes};
 
@@ -19,13 +18,13 @@ use crate::{
 impl<S: Storage, R: Rng> Node<S, R> {
     pub(crate) fn on_snapshot(&mut self, from: u64, snapshot: Snapshot) -> Result<(), Error> {
         self.restore(snapshot)?;
-        // Acknowledge the commit index whether or not the snapshot was restored. The log matches
-        // the leader's up to there.
+        // Acknowledge the commit index whether or not the snapshot was restored. In either case,
+        // the local log matches the leader's log up to that index.
         self.send_append_response(from, self.log.committed(), None)
     }
 
     /// Replaces the log with `snapshot`, unless the snapshot is stale or the log already contains
-    /// its last entry. Returns whether the log was replaced.
+    /// the last entry that the snapshot covers. Returns whether the log was replaced.
     pub(crate) fn restore(&mut self, snapshot: Snapshot) -> Result<bool, Error> {
         let meta = &snapshot.meta;
         if meta.index <= self.log.quorum_committed() {
@@ -45,8 +44,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
         Ok(true)
     }
 
-    /// Reports that the storage has generated a new snapshot. The next Ready sends it to the
-    /// followers that are waiting for one.
+    /// Reports that the storage has generated a new snapshot. The next Ready sends the snapshot to
+    /// the followers that are waiting for it.
     pub fn report_snapshot_generated(&mut self) {
         let first = self.log.first_index();
         let Role::Leader(leader) = &mut self.role else { return };

@@ -20,12 +20,13 @@ use crate::{
 /// The stored log covers `first_index..=last_index`. The term of the entry at `first_index - 1` is
 /// also retained. An empty log has `first_index == last_index + 1`.
 pub trait Storage {
-    /// Returns the hard state and the configuration. The configuration must be exactly the one at
-    /// [`Config::applied`](crate::Config), or a conf change would be skipped or applied twice.
+    /// Returns the hard state and the configuration. The configuration must be the one in effect at
+    /// index [`Config::applied`](crate::Config). Any other configuration would cause a conf change
+    /// to be skipped or applied twice.
     fn initial_state(&self) -> Result<(HardState, ConfState), StorageError>;
 
-    /// Returns the entries in `low..high`, limited to a total [`Entry::cost`] of `max_bytes`, but
-    /// at least one. Requires `low < high <= last_index + 1`.
+    /// Returns the entries in `low..high`, limited to a total [`Entry::cost`] of `max_bytes`.
+    /// Always returns at least one entry. Requires `low < high <= last_index + 1`.
     ///
     /// # Errors
     /// Returns `Compacted` if `low < first_index`, and `Unavailable` if the range extends past the
@@ -72,12 +73,12 @@ impl MemStorage {
         MemStorage { conf: ConfState::of_voters(voters), ..MemStorage::default() }
     }
 
-    /// Appends entries, replacing all stored entries from the first one's index onwards. Entries
-    /// that are already compacted are skipped.
+    /// Appends entries, replacing all stored entries from `entries[0].index` onwards. Entries that
+    /// are already compacted are skipped.
     ///
     /// # Panics
-    /// Panics if this would leave a gap in the log, which means that the driver has dropped a
-    /// Ready.
+    /// Panics if the entries would leave a gap in the log. A gap means that the driver has dropped
+    /// a Ready.
     pub fn append(&mut self, entries: &[Entry]) {
         let first = self.first_index();
         let Some(start) = entries.iter().position(|entry| first <= entry.index) else { return };
@@ -103,7 +104,8 @@ impl MemStorage {
         self.entries.extend(entries);
     }
 
-    /// Replaces the entire log with `snapshot`, including any entries after it.
+    /// Replaces the entire log with `snapshot`. Entries after the snapshot's index are discarded
+    /// too.
     ///
     /// # Errors
     /// Returns `Compacted` and changes nothing if `snapshot` is not newer than the current

@@ -3,19 +3,20 @@
 //! from the leader.
 //!
 //! Writes are unavailable from when the old leader stops accepting proposals until the new leader
-//! is elected. To keep that window short, and to avoid it if no node can take over, a transfer has
-//! three steps:
+//! is elected. A transfer has three steps, which keep that window short and avoid it entirely if no
+//! node can take over:
 //!
 //! 1. The leader starts a heartbeat round to find out which followers are alive. It keeps accepting
 //!    proposals.
 //! 2. An eligible follower becomes the **transferee** once it has acknowledged that round and has
 //!    caught up with the log as of the start of the round. The leader now rejects proposals. The
-//!    transferee is missing at most the entries proposed in the meantime.
-//! 3. Once the transferee has the entire log, the leader sends it `TimeoutNow`. The leader repeats
-//!    that after each further heartbeat round that the transferee acknowledges.
+//!    transferee is missing at most the entries proposed during step 1.
+//! 3. Once the transferee has the entire log, the leader sends it `TimeoutNow`. The leader resends
+//!    `TimeoutNow` after each further heartbeat round that the transferee acknowledges.
 //!
-//! Step 1 times out after an election timeout, and so do steps 2 and 3 together. An unresponsive
-//! node never becomes the transferee, so a transfer to it neither blocks writes nor ends the lease.
+//! Step 1 must finish within one election timeout, and steps 2 and 3 together within another. An
+//! unresponsive node never becomes the transferee, so a transfer to such a node neither blocks
+//! writes nor ends the lease.
 
 use types::marks::sometimes;
 
@@ -45,14 +46,14 @@ pub(crate) struct Transfer {
 /// The nodes that a leader transfer may choose from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum TransferTarget {
-    /// The node with this id.
+    /// The node with this ID.
     Node(u64),
     /// Any voter except the listed ones.
     AnyExcept(Vec<u64>),
 }
 
 impl Transfer {
-    /// Returns the id of the transfer target, or 0 if none has been chosen yet.
+    /// Returns the ID of the transfer target, or 0 if none has been chosen yet.
     pub(crate) fn target(&self) -> u64 {
         match self.requested {
             TransferTarget::Node(target) => target,
@@ -65,8 +66,8 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Starts a leader transfer to `target`. A follower forwards the request to its leader. The
     /// outcome appears in [`Ready::role`](crate::Ready).
     ///
-    /// A transfer to the leader itself aborts any transfer in progress. A transfer to a different
-    /// node replaces it.
+    /// If a transfer is already in progress, naming the leader itself as `target` aborts that
+    /// transfer, and naming a different target replaces it.
     pub fn transfer_leader(&mut self, target: u64) -> Result<(), TransferError> {
         let result = self.transfer_to(target);
         self.check_invariants();
@@ -76,9 +77,10 @@ impl<S: Storage, R: Rng> Node<S, R> {
     /// Starts a leader transfer to any voter that is not in `except`. Does nothing if this node is
     /// not the leader or a transfer is already in progress.
     ///
-    /// The voter with the next higher id, wrapping around, is preferred. After one heartbeat
-    /// interval, any other voter qualifies too. If several nodes want to give up leadership, this
-    /// order keeps them from passing it back and forth before the other voters have been tried.
+    /// The voter with the next higher ID is preferred, wrapping around to the lowest ID. After one
+    /// heartbeat interval, any other voter qualifies too. If several nodes want to give up
+    /// leadership, this order keeps them from passing leadership back and forth before the other
+    /// voters have been tried.
     pub fn transfer_leader_to_any(&mut self, except: Vec<u64>) {
         if self.role.leader().is_some_and(|leader| leader.transfer.is_none()) {
             self.begin_transfer(TransferTarget::AnyExcept(except));
@@ -91,9 +93,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
         self.role.leader().is_some_and(|leader| leader.transfer.is_some())
     }
 
-    /// Returns whether this node is still the leader after sending `TimeoutNow` in a transfer that
-    /// has since ended. The transferee may still campaign at any time, so this leader has no lease
-    /// for the rest of its term.
+    /// Returns whether this leader has sent `TimeoutNow` for a transfer that then timed out or was
+    /// aborted. The transferee may still campaign at any time, so this leader has no lease for the
+    /// rest of its term.
     pub fn has_failed_transfer(&self) -> bool {
         let leader = self.role.leader();
         leader.is_some_and(|leader| leader.sent_timeout_now && leader.transfer.is_none())
@@ -124,7 +126,7 @@ impl<S: Storage, R: Rng> Node<S, R> {
 
     fn begin_transfer(&mut self, requested: TransferTarget) {
         sometimes!("raft: leader transfer started");
-        // The heartbeat responses also trigger resending of any lost appends.
+        // The heartbeat responses also cause the leader to resend any lost appends.
         self.broadcast_heartbeat();
         let last = self.log.last_index();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -153,8 +155,9 @@ impl<S: Storage, R: Rng> Node<S, R> {
             (transfer.transferee, transfer.elapsed) = (Some(peer), 0);
         }
         if has_acked && matched == last {
-            // Resend if the transferee acknowledges another round in this term. It then either
-            // missed the message or could not campaign yet.
+            // Send `TimeoutNow` again if the transferee acknowledges a later round in this term.
+            // Such an acknowledgement means that the transferee missed the message or could not
+            // campaign yet.
             transfer.round = next_round;
             leader.sent_timeout_now = true;
             self.send(peer, MessageBody::TimeoutNow);

@@ -205,7 +205,8 @@ impl CourseNode {
         result
     }
 
-    /// Steps a message without validating it, because some course tests send malformed messages.
+    /// Passes a message to the node without validating it, because some course tests send malformed
+    /// messages.
     pub fn step(&mut self, from: u64, term: u64, body: MessageBody) -> Result<(), Error> {
         let message = Message { from, to: self.node.id(), term, body };
         let result = self.node.step_unchecked(message);
@@ -269,7 +270,8 @@ impl CourseNode {
 
     /// Restores a snapshot directly, without a message from a leader.
     pub fn handle_snapshot(&mut self, snapshot: Snapshot) {
-        // A real snapshot message would carry at least the snapshot's term.
+        // A real snapshot message would have advanced the node's term to at least the snapshot's
+        // term.
         self.node.term = self.node.term.max(snapshot.meta.term);
         self.reset_invariant_state();
         self.node.restore(snapshot).expect("in-memory storage should not fail");
@@ -318,15 +320,15 @@ impl CourseNode {
         (self.committed(), entries.collect())
     }
 
-    /// Resets the invariant checker's previous state, because a direct field change is not a valid
-    /// transition.
+    /// Clears the state saved by the invariant checker. The setters change fields directly, and the
+    /// checker would report those changes as invalid transitions.
     fn reset_invariant_state(&mut self) {
         self.node.invariant_state = InvariantState::default();
     }
 }
 
 impl<S: Storage, R: Rng> Node<S, R> {
-    /// Steps a message without calling [`Message::check`].
+    /// Like [`Node::step`], but does not call [`Message::check`].
     fn step_unchecked(&mut self, message: Message) -> Result<(), Error> {
         let result = self.dispatch(message);
         self.check_invariants();
@@ -334,19 +336,19 @@ impl<S: Storage, R: Rng> Node<S, R> {
     }
 }
 
-/// A synchronous test network. Messages to an id without a node are dropped, as with the course's
-/// black holes.
+/// A synchronous test network. An ID without a node is a black hole, as in the course: all messages
+/// to that ID are dropped.
 #[derive(Debug, Default)]
 pub struct Network {
-    /// The nodes, keyed by id. Black holes have no entry.
+    /// The nodes, keyed by ID. Black holes have no entry.
     pub nodes: BTreeMap<u64, CourseNode>,
     cuts: BTreeSet<(u64, u64)>,
     ignored: BTreeSet<&'static str>,
 }
 
 impl Network {
-    /// Creates a network with ids from 1 to `is_node.len()`. Each id is a new node if its flag is
-    /// true, and a black hole otherwise.
+    /// Creates a network with IDs from 1 to `is_node.len()`. Each ID gets a new node if its flag in
+    /// `is_node` is true, and is a black hole if the flag is false.
     pub fn new(is_node: &[bool]) -> Network {
         let ids: Vec<u64> = (1..=is_node.len() as u64).collect();
         let nodes = ids.iter().zip(is_node).filter(|(_, is_node)| **is_node);
@@ -360,7 +362,7 @@ impl Network {
         Network { nodes, ..Network::default() }
     }
 
-    /// Returns the node with the given id.
+    /// Returns the node with the given ID.
     ///
     /// # Panics
     /// Panics if the node does not exist.
@@ -368,13 +370,13 @@ impl Network {
         self.nodes.get_mut(&id).expect("node should exist")
     }
 
-    /// Runs `act` on node `id`, then delivers messages until the network is idle.
+    /// Runs `action` on node `id`, then delivers messages until the network is idle.
     pub fn at(&mut self, id: u64, act: impl FnOnce(&mut CourseNode)) {
         act(self.node(id));
         self.deliver(&[id]);
     }
 
-    /// Steps a message on node `to`, then delivers messages until the network is idle.
+    /// Passes a message to node `to`, then delivers messages until the network is idle.
     pub fn send(&mut self, from: u64, to: u64, term: u64, body: MessageBody) {
         if let Some(node) = self.nodes.get_mut(&to) {
             // Rejected messages are dropped.
@@ -419,7 +421,7 @@ impl Network {
         self.ignored.insert(kind);
     }
 
-    /// Heals all cuts and stops dropping message types.
+    /// Unblocks all links and stops dropping messages by type.
     pub fn recover(&mut self) {
         self.cuts.clear();
         self.ignored.clear();

@@ -2,9 +2,9 @@
 //! disk and state machine, and the test controls the network. The simulator has its own harness and
 //! does not use this one.
 //!
-//! Each node has two copies of its storage. The node reads from one, which reflects writes
-//! immediately. The other is updated only by a simulated fsync, and is the one that survives a
-//! crash. Applied state always survives a crash.
+//! Each node has two copies of its storage. The node reads from the volatile copy, where writes are
+//! visible immediately. The durable copy is updated only by a simulated fsync, and only that copy
+//! survives a crash. Applied state always survives a crash.
 
 pub mod course;
 pub mod render;
@@ -81,16 +81,16 @@ pub enum Event {
     Restored(u64, SnapshotMeta),
     /// The given node served a read after applying its read index.
     Read(u64, ReadState),
-    /// A read failed. Contains the node id and the read context.
+    /// A read failed. Contains the node ID and the read context.
     ReadRejected(u64, u64),
-    /// A node's role or leader changed. Contains the node id, its term and its new state.
+    /// A node's role or leader changed. Contains the node ID, its term and its new state.
     Role(u64, u64, RoleState),
 }
 
 /// A set of simulated machines and the network between them.
 #[derive(Debug, Default)]
 pub struct Group {
-    /// The machines, keyed by node id.
+    /// The machines, keyed by node ID.
     pub machines: BTreeMap<u64, Machine>,
     /// The in-flight messages, in send order.
     pub network: VecDeque<Message>,
@@ -114,7 +114,7 @@ impl Machine {
 
 impl Group {
     /// Creates and starts a machine for each member of `conf`. `config` returns the settings for a
-    /// node id.
+    /// node ID.
     pub fn new(conf: &ConfState, config: impl Fn(u64) -> Config) -> Group {
         let mut group = Group::default();
         for id in conf.members() {
@@ -147,7 +147,7 @@ impl Group {
         self.start(id);
     }
 
-    /// Returns the machine with the given id.
+    /// Returns the machine with the given ID.
     ///
     /// # Panics
     /// Panics if the machine does not exist.
@@ -155,7 +155,7 @@ impl Group {
         self.machines.get_mut(&id).expect("machine should exist")
     }
 
-    /// Returns the Raft node with the given id.
+    /// Returns the Raft node with the given ID.
     ///
     /// # Panics
     /// Panics if the machine does not exist or is down.
@@ -173,7 +173,7 @@ impl Group {
         storage.set_conf_state(machine.conf.clone());
         let config = Config { applied: machine.applied, ..machine.config.clone() };
         // Stagger the election timeouts: each node times out one tick later than the node with the
-        // previous id.
+        // previous ID.
         let rng = FixedRng(id as u32 - 1);
         let node = Node::new(config, storage, rng).expect("durable state should be valid");
         let event = Event::Role(id, node.term(), node.role());
@@ -191,8 +191,7 @@ impl Group {
     }
 
     /// Takes one Ready from node `id`, if it has one. Writes the Ready to the node's storage
-    /// without an fsync, and sends the messages that do not wait for one. Returns the Ready for
-    /// rendering.
+    /// without an fsync, and sends `Ready::messages`. Returns the Ready for rendering.
     pub fn take_ready(&mut self, id: u64) -> Option<Ready> {
         let machine = self.machines.get_mut(&id)?;
         let node = machine.node.as_mut()?;
@@ -219,7 +218,7 @@ impl Group {
     }
 
     /// Makes the machine's oldest pending write durable and sends the messages that were waiting
-    /// for it. Returns whether there was a pending write.
+    /// for that write. Returns whether there was a pending write.
     pub fn persist_one(&mut self, id: u64) -> bool {
         let Some(machine) = self.machines.get_mut(&id) else { return false };
         let (Some(node), Some(pending)) = (&mut machine.node, machine.writes.pop_front()) else {
@@ -242,8 +241,8 @@ impl Group {
         true
     }
 
-    /// Crashes node `id` with torn writes: pending entries reach the disk, but their hard states do
-    /// not.
+    /// Crashes node `id` with torn writes: the entries of pending writes reach the disk, but the
+    /// hard states do not.
     pub fn crash_with_torn_writes(&mut self, id: u64) {
         let machine = self.machine(id);
         for pending in std::mem::take(&mut machine.writes) {
@@ -286,7 +285,7 @@ impl Group {
     }
 
     /// Processes all Readies of node `id`. Skips the fsync if the machine's disk is stalled, and
-    /// skips applying if that is paused. Returns whether there was any Ready.
+    /// skips applying entries if `is_apply_paused` is set. Returns whether there was any Ready.
     pub fn process(&mut self, id: u64) -> bool {
         let mut made_progress = false;
         while self.take_ready(id).is_some() {
@@ -350,8 +349,8 @@ impl Group {
         panic!("group did not stabilize");
     }
 
-    /// Partitions the network into `groups`, replacing any earlier cuts. A node that is in no group
-    /// is isolated.
+    /// Partitions the network into `groups`, replacing any previously blocked links. A node that is
+    /// in no group is isolated.
     pub fn partition(&mut self, groups: &[Vec<u64>]) {
         self.cuts.clear();
         let side = |id: u64| groups.iter().position(|group| group.contains(&id));
@@ -385,7 +384,7 @@ impl Group {
         }
     }
 
-    /// Returns the id of the leader with the highest term, if there is one.
+    /// Returns the ID of the leader with the highest term, if there is one.
     pub fn leader(&self) -> Option<u64> {
         let nodes = self.machines.values().filter_map(|machine| machine.node.as_ref());
         nodes

@@ -1,5 +1,6 @@
-//! Feeds a node random input sequences, including ones that no correct peer would send. The node
-//! must not panic or violate an invariant, and every message that it sends must be well formed.
+//! Feeds a node random input sequences, including messages that a correct peer would never send.
+//! The node must not panic or violate an invariant, and every message that it sends must be well
+//! formed.
 //!
 //! `RAFT_ARBITRARY_STEPS` sets the total number of steps. The default runs for a few seconds.
 
@@ -28,7 +29,8 @@ fn step() -> impl Strategy<Value = Step> {
         .prop_map(|(kind, from, term, numbers)| Step { kind, from, term, numbers })
 }
 
-/// Maps `choice` to a number that is close to `near`, small, or close to an upper limit.
+/// Maps `choice` to a test value: a number close to `near`, a small number, or a number close to an
+/// upper limit.
 fn number(choice: u8, near: u64) -> u64 {
     match choice {
         0..160 => near.saturating_add((choice % 8).into()).saturating_sub(3),
@@ -39,8 +41,8 @@ fn number(choice: u8, near: u64) -> u64 {
     }
 }
 
-/// Maps `choice` to a message term, usually the node's own. Terms near the upper limit are rare,
-/// because they make the rest of the sequence useless.
+/// Maps `choice` to a message term, usually the node's current term. Terms near the upper limit are
+/// rare, because the node would adopt such a term and the remaining steps would test very little.
 fn term(choice: u8, own: u64) -> u64 {
     match choice {
         0..180 => own.max(1),
@@ -166,7 +168,8 @@ impl Driver {
     fn append(&self, [a, b, c, d]: [u8; 4], message_term: u64) -> MessageBody {
         let last = self.node.status().last_index;
         let index = number(a, last);
-        // Usually use the term from the log. Otherwise almost every append would be rejected.
+        // Usually take `log_term` from the node's log. With a random term, almost every append
+        // would be rejected.
         let log_term = match b % 4 {
             0 => number(b, message_term),
             _ => self.node.log_term(index).unwrap_or(0),
@@ -342,8 +345,8 @@ impl Driver {
         }
     }
 
-    /// Persists all pending writes and restarts the node. Skips the restart if the configuration
-    /// has lost all voters, because a node cannot start from it.
+    /// Persists all pending writes and restarts the node. Skips the restart if conf changes have
+    /// removed all voters, because a node cannot start with such a configuration.
     fn restart(&mut self) {
         while !self.to_persist.is_empty() {
             self.persist();

@@ -4,7 +4,7 @@ use raft::{
     Entry, EntryKind, MemStorage, Message, MessageBody, RoleKind, testing::course::CourseNode,
 };
 
-/// The placeholder id for no leader or no vote.
+/// The placeholder ID for no leader or no vote.
 pub(crate) const NONE: u64 = 0;
 
 /// Returns an entry with an empty payload.
@@ -35,7 +35,7 @@ pub(crate) fn node(peers: &[u64]) -> CourseNode {
     CourseNode::new(1, peers, 10, 1, MemStorage::new([]))
 }
 
-/// Returns the node ids `1..=size`.
+/// Returns the node IDs `1..=size`.
 pub(crate) fn ids(size: u64) -> Vec<u64> {
     (1..=size).collect()
 }
@@ -63,7 +63,7 @@ pub(crate) fn is_rejected(message: &Message) -> bool {
     }
 }
 
-/// Steps `leader` with a successful response to the append in `message`.
+/// Sends `leader` a successful response to the append in `message`.
 pub(crate) fn accept(leader: &mut CourseNode, message: &Message) {
     let MessageBody::Append { index, entries, .. } = &message.body else {
         panic!("expected an append, got {message:?}");

@@ -20,7 +20,8 @@
 //! | `process ID…`, `deliver ID…`, `stabilize ID…` | Processes all Readies, delivers messages, or does both until idle. |
 //! | `stall ID`, `unstall ID` | Stalls or resumes fsyncs. |
 //! | `slow ID`, `unslow ID` | Pauses or resumes applying entries. |
-//! | `crash ID`, `tear ID`, `start ID` | Crashes a node, crashes it with entries but no hard state written, or starts it. |
+//! | `crash ID`, `start ID` | Crashes or starts a node. |
+//! | `tear ID` | Crashes a node with a torn write: pending entries reach the disk, but the hard state does not. |
 //! | `compact ID` | Takes a snapshot and compacts the log. |
 //! | `cut A B`, `partition 1-2 3`, `lose KIND…`, `heal` | Injects or clears network faults. |
 //! | `drop`, `double` | Drops or duplicates all in-flight messages. |
@@ -98,7 +99,7 @@ impl<'a> Arguments<'a> {
         self.words().into_iter().map(|word| Ok(word.parse()?)).collect()
     }
 
-    /// Returns the first positional argument as a node id, along with the remaining positional
+    /// Returns the first positional argument as a node ID, along with the remaining positional
     /// arguments.
     fn id_and_words(&self) -> Fallible<(u64, Vec<&'a str>)> {
         let words = self.words();
@@ -348,8 +349,8 @@ impl Script {
                 for id in self.ids_or_all(&arguments)? {
                     let status = self.group.node(id).status();
                     let (first, last) = (status.first_index, status.last_index);
-                    // Show only the entries in storage, which excludes those not yet returned in a
-                    // Ready.
+                    // Show only the entries in storage. Entries that have not been returned in a
+                    // Ready yet are omitted.
                     let storage = self.group.node(id).storage();
                     let last = last.min(storage.last_index());
                     let entries = match first <= last {
@@ -386,7 +387,8 @@ impl Script {
         Ok(())
     }
 
-    /// Returns the node ids given as arguments, or all running nodes if there are none.
+    /// Returns the node IDs given as arguments, or the IDs of all running nodes if there are no
+    /// arguments.
     fn ids_or_all(&self, arguments: &Arguments<'_>) -> Fallible<Vec<u64>> {
         let ids = arguments.ids()?;
         if !ids.is_empty() {

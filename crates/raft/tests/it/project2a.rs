@@ -2,8 +2,8 @@
 //! expected values.
 //!
 //! The tests inspect fields and messages between inputs, so [`CourseNode`] persists and sends
-//! synchronously. It also accepts messages that no correct peer would send, such as a vote request
-//! from the node to itself, because some tests use them.
+//! synchronously. Some tests use messages that a correct peer would never send, such as a vote
+//! request from the node to itself, so [`CourseNode`] does not validate messages.
 //!
 //! This core differs from the course's Raft in the following ways:
 //!
@@ -15,11 +15,11 @@
 //! - A leader sends messages only in its next Ready, and probes a follower with one append at a
 //!   time. A new leader therefore waits for the response to its first append before it sends the
 //!   second.
-//! - Heartbeats carry a round number for reads and leases, and the tests expect round 1. Vote
-//!   requests carry the candidate's commit index so that voters learn of committed conf changes,
-//!   and the tests expect 0.
-//! - A log without a hard state is rejected, because that implies a lost term and vote.
-//!   [`CourseNode`] stores a matching term.
+//! - Heartbeats carry a round number for reads and leases. The ported tests expect round 1.
+//! - Vote requests carry the candidate's commit index, so that voters learn of committed conf
+//!   changes. The ported tests expect commit index 0.
+//! - A node does not start with a non-empty log and no hard state, because its term and vote must
+//!   have been lost. [`CourseNode`] therefore stores a hard state with the last log term.
 
 use std::collections::BTreeSet;
 
@@ -319,8 +319,8 @@ mod project2aa {
         network
     }
 
-    /// A disruptive candidate deposes the leader with its vote requests. If those are lost, its
-    /// response to a stale heartbeat has the same effect.
+    /// A disruptive candidate deposes the leader with its vote requests. If the vote requests are
+    /// lost, the candidate's response to a stale heartbeat deposes the leader instead.
     #[test]
     fn test_disruptive_follower_2aa() {
         disruptive_follower(false);
@@ -969,8 +969,8 @@ mod project2ab {
 mod project2ac {
     use super::*;
 
-    /// The course expects one Ready to both persist and commit the entry. This core commits it in
-    /// the following Ready, so the harness merges the two.
+    /// The course expects one Ready to both persist and commit the entry. This core commits the
+    /// entry in the following Ready, so the harness merges the two Readies.
     #[test]
     fn test_raw_node_start_2ac() {
         let mut r = node(&[1]);

@@ -1,7 +1,7 @@
 //! The Raft tests of TinyKV course project 2C, ported one to one with their original names, inputs
 //! and expected values.
 //!
-//! The course sends a snapshot of term 11 in a message of term 2. No leader has entries from a
+//! The course sends a snapshot of term 11 in a message of term 2. A leader never has entries from a
 //! later term than its own, so this core rejects that message. The tests check the rejection and
 //! then resend the snapshot in term 11.
 
@@ -58,8 +58,8 @@ fn test_provide_snap_2c() {
     );
 }
 
-/// Sends `snapshot` to node 2 in term 2, as the course does, and checks that it is rejected. Then
-/// sends it in term 11, which is valid.
+/// Sends `snapshot` to node 2 in term 2, as the course does, and checks that the message is
+/// rejected. Then resends the snapshot in a valid message of term 11.
 fn receive_snapshot(r: &mut CourseNode, snapshot: Snapshot) {
     let before = r.node.status();
     let message = |term| Message {

@@ -3,12 +3,12 @@
 //!
 //! This core differs from the course's Raft in the following ways:
 //!
-//! - The course proposes conf changes before the leader's no-op entry is applied. That would allow
-//!   two leaders to make conflicting conf changes, so this core rejects such proposals. The tests
-//!   apply the no-op first.
-//! - A proposal to remove the last voter is rejected. Applying such a change behaves as in the
-//!   course.
-//! - Conf changes use this crate's encoding, and the tests compare against that.
+//! - The course proposes conf changes before the leader's no-op entry is applied. Two leaders could
+//!   then make conflicting conf changes, so this core rejects such proposals. The tests apply the
+//!   no-op first.
+//! - A proposal to remove the last voter is rejected. Passing such a change directly to
+//!   `apply_conf_change` behaves as in the course.
+//! - Conf changes use this crate's encoding, and the tests expect that encoding.
 
 use raft::{
     ConfChange, ConfChangeKind, EntryKind, MemStorage, MessageBody, ProposeError, RoleKind,
@@ -72,8 +72,8 @@ fn led_by_1() -> Network {
     network
 }
 
-/// Asks node `at` to transfer leadership to `target`. The course sends
-/// `MsgTransferLeader{from: target, to: at}`.
+/// Asks node `on` to transfer leadership to `target`. The course sends
+/// `MsgTransferLeader{from: target, to: on}`.
 fn transfer(network: &mut Network, at: u64, target: u64) {
     network.at(at, |r| r.transfer_leader(target).unwrap());
 }

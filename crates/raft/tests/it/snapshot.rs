@@ -1,4 +1,4 @@
-//! Snapshot tests that need reordered messages, which golden scripts cannot express.
+//! Snapshot tests that reorder messages. Golden scripts cannot express reordering.
 
 use raft::{
     ConfChange, ConfChangeKind, ConfState, Config, ProgressKind, SnapshotStatus, testing::Group,
