@@ -2,8 +2,8 @@
 
 use types::Bytes;
 
-/// The maximum size of a [`LogBatch::put_state`] value. States are kept in memory, and a Raft hard
-/// state needs only about 30 bytes.
+/// The maximum size of a [`LogBatch::put_state`] value. The limit is low because all state values
+/// are kept in memory. A Raft hard state needs only about 30 bytes.
 pub const STATE_BYTES_MAX: usize = 64 << 10;
 
 /// An entry in a region's Raft log.
@@ -60,10 +60,10 @@ impl LogBatch {
     }
 
     /// Appends `entries`, which must have consecutive indexes. They replace the region's existing
-    /// entries from the first index onwards. Does nothing if `entries` is empty.
+    /// entries from `entries[0].index` onwards. Does nothing if `entries` is empty.
     ///
-    /// [`RaftLog::append`](super::RaftLog::append) rejects the batch unless the first index is in
-    /// `base_index + 1..=last_index + 1`.
+    /// [`RaftLog::append`](super::RaftLog::append) rejects the batch unless `entries[0].index` is
+    /// in `base_index + 1..=last_index + 1`.
     pub fn append(&mut self, region: u64, entries: Vec<LogEntry>) -> &mut LogBatch {
         if !entries.is_empty() {
             self.operations.push(Operation::Append { region, entries });
@@ -78,8 +78,8 @@ impl LogBatch {
         self
     }
 
-    /// Discards all entries up to and including `index`, and makes that entry the new base. Does
-    /// nothing if the base is already at or past `index`.
+    /// Discards all entries up to and including `index`, and makes the entry at `index` the new
+    /// base. Does nothing if the base is already at or past `index`.
     ///
     /// [`RaftLog::append`](super::RaftLog::append) rejects the batch if `index` is past the last
     /// entry.

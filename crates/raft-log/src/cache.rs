@@ -1,5 +1,5 @@
-//! The in-memory entry cache. It holds unwritten entries, which cannot be read from disk yet, and
-//! recently written entries, which are likely to be read soon.
+//! The in-memory entry cache. It holds entries that are not on disk yet, and recently written
+//! entries that are likely to be read soon.
 //!
 //! Each region caches a contiguous suffix of its log. The size limit is shared by all regions, and
 //! entries are evicted in append order (FIFO).
@@ -46,8 +46,8 @@ impl Cache {
         Cache { queue: VecDeque::new(), data_bytes: 0, max }
     }
 
-    /// Returns the approximate memory usage. A discarded entry still counts for `OVERHEAD` until it
-    /// leaves the eviction queue.
+    /// Returns the approximate memory usage in bytes. A discarded entry still counts as `OVERHEAD`
+    /// bytes until it leaves the eviction queue.
     pub(crate) fn bytes(&self) -> usize {
         self.data_bytes + self.queue.len() * OVERHEAD
     }
@@ -65,14 +65,14 @@ impl Cache {
         recent.push_back(CachedEntry { ticket, kind, data });
     }
 
-    /// Evicts all of a region's cached entries, provided that all of them are durable.
+    /// Evicts all of a region's cached entries. Does nothing if any of them is not durable yet.
     pub(crate) fn evict_region(&mut self, recent: &mut VecDeque<CachedEntry>, durable: Ticket) {
         if recent.iter().all(|entry| entry.ticket <= durable) {
             self.release(std::mem::take(recent).into_iter());
         }
     }
 
-    /// Subtracts entries that were removed from a region's cache from the total size.
+    /// Updates the cache size after the `dropped` entries have been removed from a region's cache.
     pub(crate) fn release(&mut self, dropped: impl Iterator<Item = CachedEntry>) {
         self.data_bytes -= dropped.map(|recent| recent.data.len()).sum::<usize>();
     }

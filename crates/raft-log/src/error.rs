@@ -10,7 +10,7 @@ pub enum Error {
     /// the base entry itself remains available.
     #[error("region {region}: index {index} is compacted (base index is {base_index})")]
     Compacted {
-        /// The region id.
+        /// The region ID.
         region: u64,
         /// The requested index.
         index: u64,
@@ -20,7 +20,7 @@ pub enum Error {
     /// The requested index is past the end of the log.
     #[error("region {region}: index {index} is past the last index {last_index}")]
     Unavailable {
-        /// The region id.
+        /// The region ID.
         region: u64,
         /// The requested index.
         index: u64,
@@ -31,7 +31,7 @@ pub enum Error {
     /// rejected.
     #[error("region {region}: cannot append entry {index}, expected index {next_index}")]
     Gap {
-        /// The region id.
+        /// The region ID.
         region: u64,
         /// The index of the first non-contiguous entry.
         index: u64,
@@ -48,7 +48,7 @@ pub enum Error {
         /// The size limit in bytes.
         limit: u64,
     },
-    /// The log could not be opened or is poisoned, because of an I/O error, corruption or an
+    /// The log could not be opened or is poisoned. The cause is an I/O error, corruption, or an
     /// earlier failure.
     #[error(transparent)]
     Failed(#[from] engine::Error),

@@ -4,15 +4,16 @@
 //!
 //! - A *frame*, which is a fixed-size header.
 //! - The *blob*, which contains the kind and payload of each entry.
-//! - The *digest*, which lists the group's operations in order. It has the size and checksum of
-//!   each entry instead of the payload.
+//! - The *digest*, which lists the group's operations in order. For each entry, the digest stores
+//!   only the size and checksum, not the payload.
 //! - Zero padding up to a multiple of eight bytes.
 //!
-//! A full segment is sealed with a footer, which repeats the digests of all its groups. The footer
-//! has its own frame, at the very end of the file.
+//! A full segment is sealed with a footer that repeats the digests of all the segment's groups. The
+//! footer has its own frame, at the very end of the file.
 //!
-//! A frame contains the segment name and its own offset, and both of its checksums cover these
-//! fields. Stale data in a recycled file therefore cannot be mistaken for a valid frame or body.
+//! A frame contains the segment name and the frame's file offset. The frame checksum and the body
+//! checksum both cover these two fields. Stale data in a recycled file therefore cannot be mistaken
+//! for a valid frame or body.
 
 use types::codec::{DecodeError, Reader};
 
@@ -22,8 +23,8 @@ pub(crate) const FRAME_BYTES: usize = 48;
 /// Write groups start at multiples of this many bytes.
 pub(crate) const ALIGNMENT: u64 = 8;
 
-/// The format version of frames and digests. This is the version written and the newest one that
-/// can be read.
+/// The format version of frames and digests. The log writes this version and cannot read newer
+/// ones.
 pub(crate) const VERSION: u8 = 1;
 
 /// The footer overhead per write group, in addition to the group's digest.
@@ -61,7 +62,8 @@ pub(crate) struct Frame {
     pub(crate) number: u64,
     /// The name of the oldest live segment. Earlier segments are obsolete.
     pub(crate) oldest: u64,
-    /// The file offset of this frame. In a footer, the offset at which the write groups end.
+    /// In a write group, the file offset of this frame. In a footer, the offset at which the write
+    /// groups end.
     pub(crate) offset: u32,
     /// The blob length in bytes. Always 0 in a footer.
     pub(crate) blob_len: u32,
@@ -84,8 +86,8 @@ impl Frame {
         bytes
     }
 
-    /// Decodes a frame, which may belong to any segment. Returns `None` if the input is too short
-    /// or has the wrong magic or checksum.
+    /// Decodes a frame without checking which segment it belongs to. Returns `None` if the input is
+    /// too short or has the wrong magic or checksum.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Frame> {
         let mut reader = Reader::new(bytes.get(..FRAME_BYTES)?);
         let magic = reader.take(3).ok()?;
@@ -138,8 +140,8 @@ pub(crate) fn padded(len: u64) -> u64 {
     len.next_multiple_of(ALIGNMENT)
 }
 
-/// Computes an entry's checksum. It also covers the region, index and term, so that reading the
-/// wrong entry is detected.
+/// Computes an entry's checksum. The checksum also covers the region, index and term, so that
+/// reading the wrong entry is detected.
 pub(crate) fn entry_crc(region: u64, index: u64, term: u64, kind: u8, data: &[u8]) -> u32 {
     let mut head = [0; 25];
     head[..8].copy_from_slice(&region.to_be_bytes());
@@ -182,8 +184,8 @@ pub(crate) const REMOVE_BYTES: usize = 1 + 8;
 pub(crate) enum DigestOp<'a> {
     /// Appends entries of one term, replacing all existing entries from index `first` onwards.
     Entries { region: u64, first: u64, term: u64, sizes: EntryDigests<'a> },
-    /// Moves existing entries of one term, starting at index `first`, into this write group. Does
-    /// not truncate the log.
+    /// Records that existing entries of one term, starting at index `first`, have been copied into
+    /// this write group. Does not truncate the log.
     Rewritten { region: u64, first: u64, term: u64, sizes: EntryDigests<'a> },
     /// Sets the region's state.
     State { region: u64, state: &'a [u8] },
@@ -237,7 +239,7 @@ pub(crate) fn put_entries(
 pub(crate) enum Origin {
     /// The entries were appended by a caller.
     New,
-    /// The entries were copied from an older segment so that it can be freed.
+    /// The entries were copied out of an older segment, so that the old segment can be freed.
     Rewritten,
 }
 
@@ -308,8 +310,8 @@ pub(crate) struct FooterGroup<'a> {
 /// Appends a write group's record to a footer body.
 pub(crate) fn put_footer_group(out: &mut Vec<u8>, offset: u32, digest: &[u8]) {
     let len = u32::try_from(digest.len()).expect("digest length should fit in u32");
-    // This buffer lives until the segment is sealed. Grow it by an eighth at a time, because
-    // `Vec`'s default doubling would waste too much memory.
+    // The footer buffer stays in memory until the segment is sealed. Grow it by an eighth at a
+    // time, because `Vec`'s default doubling would waste too much memory.
     if out.capacity() - out.len() < 8 + digest.len() {
         out.reserve_exact((8 + digest.len()).max(out.len() / 8));
     }
@@ -333,7 +335,8 @@ pub(crate) fn segment_file_name(first_number: u64) -> String {
     format!("{first_number:020}{SEGMENT_SUFFIX}")
 }
 
-/// Returns the file name of a spare, which is a preallocated or recycled file for a future segment.
+/// Returns the file name of a spare. A spare is a preallocated or recycled file that will become a
+/// segment.
 pub(crate) fn spare_file_name(number: u64) -> String {
     format!("{number:020}{SPARE_SUFFIX}")
 }

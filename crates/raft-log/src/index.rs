@@ -31,7 +31,7 @@ pub(crate) struct Region {
 pub(crate) struct Base {
     pub(crate) index: u64,
     pub(crate) term: u64,
-    /// The segment that contains the latest record of this base.
+    /// The segment that contains the most recent on-disk record of this base.
     pub(crate) segment: Ordinal,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Base {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct State {
     pub(crate) value: Bytes,
-    /// The segment that contains the latest record of this state.
+    /// The segment that contains the most recent on-disk record of this state.
     pub(crate) segment: Ordinal,
 }
 
@@ -69,8 +69,7 @@ impl Region {
         self.bytes
     }
 
-    /// Returns the index to compact to so that the longest suffix with at most `bytes` of payload
-    /// remains.
+    /// Returns the lowest compaction index that leaves at most `bytes` of payload in the log.
     pub(crate) fn compact_index_for_size(&self, bytes: u64) -> u64 {
         let mut sum = 0;
         let fits = |location: &&Location| {
@@ -115,7 +114,8 @@ fn total_len<'a>(entries: impl Iterator<Item = &'a Location>) -> u64 {
     entries.map(|location| u64::from(location.len)).sum()
 }
 
-/// The index of all regions, with the segment liveness accounting and the entry cache.
+/// The index of all regions, together with the live data accounting for each segment and the entry
+/// cache.
 #[derive(Debug)]
 pub(crate) struct Index {
     /// Regions are boxed so that the map's unused slots take little memory.
@@ -132,8 +132,8 @@ pub(crate) struct NewEntry {
 }
 
 impl Index {
-    /// Creates `region` with base (0, 0), recorded in `segment`, if it does not exist. Returns
-    /// whether it was created.
+    /// Creates `region` with base (0, 0) if it does not exist, and counts the base record as live
+    /// data in `segment`. Returns whether the region was created.
     pub(crate) fn ensure_region(&mut self, region: u64, segment: Ordinal) -> Created {
         if self.regions.contains_key(&region) {
             return Created::No;
@@ -144,8 +144,8 @@ impl Index {
         Created::Yes
     }
 
-    /// Appends `entries`, replacing all existing entries from index `first` onwards. They must all
-    /// be in one segment and must not leave a gap.
+    /// Appends `entries`, replacing all existing entries from index `first` onwards. The new
+    /// entries must all be in one segment and must not leave a gap in the log.
     pub(crate) fn append(
         &mut self,
         id: u64,
@@ -222,8 +222,8 @@ impl Index {
     pub(crate) fn evict_cache(&mut self, id: u64, durable: Ticket) {
         if let Some(region) = self.regions.get_mut(&id) {
             self.cache.evict_region(&mut region.cached, durable);
-            // Shrink only small buffers. A large one would be copied every time its region
-            // hibernates.
+            // Shrink only small buffers. Shrinking a large buffer would copy it every time the
+            // region hibernates.
             if region.entries.capacity() <= SMALL_CAPACITY {
                 region.entries.shrink_to_fit();
             }
@@ -240,7 +240,8 @@ impl Index {
         }
     }
 
-    /// Moves the entry at `index` to location `new`, provided that it is still at `old`.
+    /// Updates the location of the entry at `index` from `old` to `new`. Does nothing if the entry
+    /// is no longer at `old`.
     pub(crate) fn relocate(&mut self, id: u64, index: u64, old: &Location, new: Location) {
         let Some(region) = self.regions.get_mut(&id) else { return };
         if let Some(location) = region.location_mut(index).filter(|location| *location == old) {
@@ -266,7 +267,8 @@ impl Index {
         self.regions.get(&id).map(|region| region.bounds()).unwrap_or_default()
     }
 
-    /// Returns the region if its log contains all of `range`, which must not be empty.
+    /// Returns the region's index after checking that its log contains all of `range`. `range` must
+    /// not be empty.
     pub(crate) fn find(&self, id: u64, range: &Range<u64>) -> Result<&Region> {
         let region = self.regions.get(&id);
         let Bounds { base_index, last_index, .. } =
@@ -281,7 +283,7 @@ impl Index {
     }
 }
 
-/// The capacity up to which a region's location buffer is not shrunk after compaction.
+/// A region's location buffer is not shrunk after compaction if its capacity is at most this.
 const SMALL_CAPACITY: usize = 64;
 
 /// Shrinks the buffer if it is less than a quarter full, so that a log that was once long releases

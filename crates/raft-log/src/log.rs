@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The sequence number of an appended batch. Tickets start at 1 each time the log is opened and
-/// increase by 1. `Ticket(0)` stands for the recovered contents, which are all durable.
+/// increase by 1. `Ticket(0)` refers to the data recovered on open, all of which is durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
@@ -98,8 +98,9 @@ impl RaftLog {
         recovery::open(fs, dir, options)
     }
 
-    /// Appends a batch without doing any I/O. The batch is readable when this returns. It is
-    /// durable once [`RaftLogWriter::sync`] has returned this ticket or a later one.
+    /// Appends a batch without doing any I/O, and returns its ticket. The batch is readable
+    /// immediately. It is durable once [`RaftLogWriter::sync`] has returned the same ticket or a
+    /// later one.
     ///
     /// The log does not limit the amount of unsynced data, so the caller must apply backpressure.
     ///
@@ -123,14 +124,14 @@ impl RaftLog {
         Ok(self.shared.poison.check()?)
     }
 
-    /// Returns the entries in `low..high`, up to a total of `max_bytes`, but at least one. Each
-    /// entry counts as its payload size plus [`ENTRY_OVERHEAD`](RaftLog::ENTRY_OVERHEAD). Returns
-    /// no entries if `high <= low`.
+    /// Returns the entries in `low..high`, up to a total of `max_bytes`. Each entry counts as its
+    /// payload size plus [`ENTRY_OVERHEAD`](RaftLog::ENTRY_OVERHEAD). Always returns at least one
+    /// entry, unless `high <= low`.
     ///
     /// # Errors
     /// Returns `Compacted` if `low` is at or below the base, and `Unavailable` if `high - 1` is
-    /// past the last index. Returns `Failed` if a segment is unreadable or corrupt, which poisons
-    /// the log.
+    /// past the last index. Returns `Failed` and poisons the log if a segment is unreadable or
+    /// corrupt.
     pub fn entries(
         &self,
         region: u64,
@@ -181,7 +182,8 @@ impl RaftLog {
         self.shared.state().index.regions.get(&region).map(|region| region.bounds())
     }
 
-    /// Evicts an idle region's entries from the cache, provided that all of them are durable.
+    /// Evicts an idle region's entries from the cache. Does nothing if any of them is not durable
+    /// yet.
     pub fn evict_cache(&self, region: u64) {
         let state = &mut *self.shared.state();
         state.index.evict_cache(region, state.durable);
@@ -192,8 +194,8 @@ impl RaftLog {
         self.shared.state().index.regions.get(&region).map_or(0, |region| region.bytes())
     }
 
-    /// Returns the index to compact a region's log to so that at most `bytes` of payload remain.
-    /// Takes time linear in the number of remaining entries.
+    /// Returns the lowest compaction index that leaves at most `bytes` of payload in the region's
+    /// log. Takes time linear in the number of remaining entries.
     pub fn compact_index_for_size(&self, region: u64, bytes: u64) -> u64 {
         let state = self.shared.state();
         state.index.regions.get(&region).map_or(0, |region| region.compact_index_for_size(bytes))
@@ -205,7 +207,7 @@ impl RaftLog {
         state.index.regions.get(&region)?.state.as_ref().map(|state| state.value.clone())
     }
 
-    /// Returns the ids of all regions in the log, in ascending order.
+    /// Returns the IDs of all regions in the log, in ascending order.
     pub fn regions(&self) -> Vec<u64> {
         let mut regions: Vec<u64> = self.shared.state().index.regions.keys().copied().collect();
         regions.sort_unstable();

@@ -1,18 +1,18 @@
 //! Incremental log maintenance: sealing full segments, preallocating spares and reclaiming space.
 //!
-//! Segments are freed oldest first. A record that supersedes older ones, such as a removal,
-//! compaction or truncation, therefore outlives them. Before a segment file is freed, a durable
-//! write group must mark it as obsolete. This lets recovery distinguish a freed segment from a
-//! missing one.
+//! Segments are freed oldest first. A removal, compaction or truncation record therefore stays on
+//! disk at least as long as the records that it supersedes. Before a segment file is freed, a
+//! durable write group must mark the segment as obsolete. This lets recovery distinguish a freed
+//! segment from a missing one.
 //!
-//! If the oldest segment still has live data, that data is rewritten to the end of the log. This
-//! happens only while at least half of the log is garbage, so each rewritten byte is matched by a
-//! freed byte under any workload. The log stays close to the larger of `purge_bytes` and twice its
-//! live size.
+//! If the oldest segment still has live data, that data is rewritten to the end of the log. Data is
+//! rewritten only while at least half of the log is garbage, so each rewritten byte frees at least
+//! one byte of garbage on average, under any workload. The total log size stays close to
+//! `purge_bytes` or twice the live size, whichever is larger.
 //!
-//! Two rules ensure that rewriting terminates. Live data is counted at its worst-case size on disk
-//! (see `segments.rs`). Data is rewritten in chunks small enough to waste little space at the end
-//! of a segment.
+//! Two rules ensure that rewriting terminates. First, live data is counted at its worst-case size
+//! on disk (see `segments.rs`). Second, data is rewritten in small chunks, so that little space is
+//! wasted at the end of a segment.
 
 use std::{
     path::{Path, PathBuf},
@@ -48,8 +48,8 @@ pub(crate) struct Spares {
     /// The spare that is being zero-filled, and the number of bytes written so far.
     preparing: Option<(SegmentFile, u64)>,
     next_number: u64,
-    /// Whether preallocation failed because the disk was full. It is not retried until the next
-    /// segment is opened.
+    /// Whether preallocation failed because the disk was full. Preallocation is not retried until
+    /// the next segment is opened.
     is_disk_full: bool,
 }
 
@@ -73,7 +73,8 @@ impl Spares {
     }
 }
 
-/// The minimum size of a rewrite step. A smaller write group would not justify its overhead.
+/// The minimum number of bytes per rewrite step. A smaller step would not be worth the overhead of
+/// a write group.
 const REWRITE_BYTES_MIN: u64 = 16 << 10;
 
 impl RaftLogWriter {
@@ -149,7 +150,8 @@ impl RaftLogWriter {
             && self.oldest_sealed(state).is_some()
     }
 
-    /// Durably records the oldest live segment, so that all earlier segments can be freed.
+    /// Durably records the name of the oldest live segment, so that all earlier segments can be
+    /// freed.
     fn mark_obsolete(&mut self) -> engine::Result<()> {
         {
             let mut state = self.shared.state();
@@ -187,8 +189,9 @@ impl RaftLogWriter {
         } else {
             remove(&shared, &path)?;
         }
-        // No directory fsync is needed. If a crash restores the old name, recovery frees the file
-        // again. A recycled spare is not written to until its new segment name is durable.
+        // No directory fsync is needed. If a crash restores the old file name, recovery deletes the
+        // file as obsolete. A recycled file is not overwritten until its new segment name is
+        // durable.
         self.update_spare_count();
         Ok(())
     }
@@ -244,7 +247,8 @@ impl RaftLogWriter {
             let entries = entries.into_iter().map(|entry| read_entry(&file, region, entry));
             read.push((region, entries.collect::<engine::Result<Vec<Rewrite>>>()?));
         }
-        // Drop this handle, or it would count as a reader and prevent recycling the segment.
+        // Drop this file handle. An extra handle would count as a reader and prevent the segment
+        // from being recycled.
         drop(file);
         let relocations: Vec<_> = {
             let mut state = self.shared.state();

@@ -4,19 +4,20 @@
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The segment size in bytes. Segments are the unit of preallocation, recycling and deletion. A
-    /// larger batch gets its own oversized segment.
+    /// batch that does not fit in one segment gets its own oversized segment.
     pub segment_bytes: u32,
     /// The entry cache size in bytes, shared by all regions. Unwritten entries stay cached even if
     /// they exceed this limit.
     pub cache_bytes: usize,
-    /// The total segment size above which the oldest segment's live data is rewritten so that the
-    /// segment can be freed. This happens only if at least half of the log is garbage.
+    /// The total size of all segments above which the log reclaims space. The live data of the
+    /// oldest segment is then rewritten so that the segment can be freed, provided that at least
+    /// half of the log is garbage.
     pub purge_bytes: u64,
     /// The maximum number of spare files kept for reuse as segments.
     pub spares_max: usize,
-    /// How many bytes of zeros to write ahead when a segment does not start from a spare. Small
-    /// files grow in smaller steps. An fsync of an overwrite is cheaper than one that has to
-    /// allocate blocks.
+    /// The maximum number of bytes to preallocate at a time in a segment that was created without a
+    /// spare. Small files grow in smaller steps. Preallocating with zeros makes later fsyncs
+    /// cheaper, because they do not have to allocate blocks.
     pub grow_bytes: u32,
 }
 
@@ -32,8 +33,8 @@ impl Default for Options {
     }
 }
 
-/// The number of segments that fit in `purge_bytes`. Scaled-down options keep the same ratio as the
-/// defaults.
+/// The ratio of `purge_bytes` to `segment_bytes` in the default options. Options that are scaled
+/// down for a small disk keep this ratio.
 const SEGMENTS: u64 = 8;
 
 impl Options {
@@ -79,7 +80,8 @@ pub struct Statistics {
     pub segments: u64,
     /// The current number of spare files.
     pub spares: u64,
-    /// The combined size of all segments and spares at full capacity, in bytes.
+    /// The disk space reserved by all segments and spares, in bytes. Each file counts at its
+    /// maximum size, even if it is not full yet.
     pub disk_bytes: u64,
     /// The current size of the entry cache, in bytes.
     pub cache_bytes: u64,

@@ -1,8 +1,8 @@
-//! Write groups that have been appended but not yet taken by the writer.
+//! Pending write groups: batches that have been appended but not yet taken by the writer.
 //!
-//! An entry's disk location is assigned when it is appended, so the index needs no update after the
-//! write. To make that possible, this module tracks the end of the active segment and decides when
-//! a new segment starts.
+//! An entry's disk location is assigned when the entry is appended, so the index needs no update
+//! after the write. This module therefore tracks the end of the active segment and decides when a
+//! new segment starts.
 
 use types::Bytes;
 
@@ -13,8 +13,8 @@ use crate::{
     segments::{Ordinal, Segment, Segments},
 };
 
-/// The maximum size of one batch. It leaves a safe margin below the 32-bit limit on segment
-/// offsets.
+/// The maximum size of one batch. This is well below the 4 GiB that a 32-bit segment offset can
+/// address.
 pub(crate) const BATCH_BYTES_MAX: u64 = 1 << 30;
 
 /// A set of batches that is persisted with one write and one fsync.
@@ -49,7 +49,7 @@ impl WriteGroup {
     }
 }
 
-/// The blob and digest sizes of a write group, or of data to be added to one.
+/// The blob and digest sizes of a write group, or of data to be added to a write group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Size {
     pub(crate) blob: u64,
@@ -85,7 +85,7 @@ pub(crate) struct Tail {
     pub(crate) capacity: u32,
     /// The file offset of the open write group, or of the next one if none is open.
     pub(crate) offset: u64,
-    /// The footer body size needed for the write groups before `offset`.
+    /// The size of the footer records for all write groups before `offset`.
     pub(crate) footer: u64,
 }
 
@@ -156,7 +156,8 @@ impl Pending {
         self.groups.last_mut().expect("open write group should exist")
     }
 
-    /// Returns whether the active segment has space for `size` more bytes and its footer.
+    /// Returns whether the active segment can take `size` more bytes and still have space for its
+    /// footer.
     fn fits(&self, size: Size) -> bool {
         let Some(tail) = &self.tail else { return false };
         let group = self.open_size().unwrap_or_default().plus(size);
@@ -177,7 +178,8 @@ impl Pending {
         self.is_open = false;
     }
 
-    /// Returns the next write group's number, which is also the name of any segment that it starts.
+    /// Returns the next write group's number. If that group starts a new segment, the number is
+    /// also the segment's name.
     pub(crate) fn next_name(&self) -> u64 {
         self.next_number
     }
@@ -186,7 +188,7 @@ impl Pending {
         self.groups.is_empty()
     }
 
-    /// Takes all pending write groups. They cover all batches up to `ticket`.
+    /// Takes all pending write groups. They contain all pending batches up to `self.ticket`.
     pub(crate) fn take(&mut self) -> Vec<WriteGroup> {
         self.close();
         std::mem::take(&mut self.groups)

@@ -20,7 +20,7 @@ use crate::{
     writer::OpenSegment,
 };
 
-/// The minimum segment size, which fits a few small write groups and a footer.
+/// The minimum segment size. It leaves space for a few small write groups and a footer.
 const SEGMENT_BYTES_MIN: u32 = 1024;
 
 /// Implements [`RaftLog::open`].
@@ -97,7 +97,7 @@ struct RecoveredSegment {
 struct Recovery<'a> {
     fs: &'a dyn Fs,
     dir: &'a Path,
-    /// The segments, oldest first. After `read_end`, only live segments remain.
+    /// The segments, oldest first. After `find_live_segments`, only live segments remain.
     segments: Vec<RecoveredSegment>,
     /// Obsolete segments that have not been deleted yet.
     freed: Vec<SegmentFile>,
@@ -114,8 +114,8 @@ impl<'a> Recovery<'a> {
         Ok(Recovery { fs, dir, segments, freed: Vec::new() })
     }
 
-    /// Searches the segments backwards for the last write group, which names the oldest live
-    /// segment. Moves all earlier segments to `freed`.
+    /// Finds the last write group by searching the segments backwards. That group records the
+    /// oldest live segment. All earlier segments are moved to `obsolete`.
     fn read_end(&mut self) -> engine::Result<()> {
         let mut oldest = None;
         for segment in self.segments.iter_mut().rev() {
@@ -181,11 +181,12 @@ impl<'a> Recovery<'a> {
         })
     }
 
-    /// Makes the recovered data durable and zeroes any torn write after it.
+    /// Makes the recovered data durable, and zeroes any torn write that follows the data.
     ///
     /// After a process kill or a failed fsync, recovered data may exist only in the page cache.
-    /// Another fsync is not guaranteed to flush it, so it must be written again. Only the last
-    /// write group needs this, because every earlier group was fsynced before the next was written.
+    /// Another fsync is not guaranteed to flush those pages, so the data must be written again.
+    /// Only the last write group is rewritten, because each earlier group was fsynced before the
+    /// next one was written.
     fn make_durable(&self, options: &Options) -> engine::Result<()> {
         let Some(RecoveredSegment { file, contents: Some(contents), .. }) = self.segments.last()
         else {
@@ -216,8 +217,8 @@ impl<'a> Recovery<'a> {
         let len = file.len()?;
         if len == *end || len < u64::from(options.segment_bytes) {
             // The length of a growing file may not be durable either. Extend the file so that the
-            // fsync persists its length. If the disk is full, the length stays at risk until the
-            // next write group is synced.
+            // fsync also persists its length. If the disk is full, the length may not become
+            // durable until the next write group is synced.
             match file.write(&[0; ALIGNMENT as usize], len) {
                 Err(error) if is_full(&error) => {}
                 written => written?,
@@ -251,7 +252,7 @@ impl<'a> Recovery<'a> {
             let mut capacity = len;
             if let (None, Some(contents)) = (next, &contents) {
                 // An oversized segment can exceed `segment_bytes`, so make sure that its capacity
-                // includes the footer.
+                // leaves space for the footer.
                 let footer = (contents.groups.len() + format::FRAME_BYTES) as u64;
                 capacity = len.max(u64::from(options.segment_bytes)).max(contents.end + footer);
             }

@@ -2,8 +2,8 @@
 //!
 //! Segments are freed oldest first, so the live segments contain a suffix of all operations. Any
 //! live data from a freed segment was rewritten later in that suffix. During replay, a region's log
-//! can therefore start in the middle and have holes, which rewritten entries fill in later. No
-//! holes may remain at the end.
+//! can therefore start in the middle and have holes. Rewritten entries fill the holes later, and no
+//! holes may remain when the replay ends.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -28,16 +28,16 @@ struct PartialRegion {
     /// The log index of the first element of `slots`.
     first: u64,
     slots: VecDeque<Location>,
-    /// The state value and the segment that contains it. Most values are superseded during replay,
-    /// so the buffer is reused.
+    /// The state value and the segment that contains it. Most state values are overwritten during
+    /// replay, so the `Vec` is reused instead of reallocated.
     state: Option<(Vec<u8>, Ordinal)>,
 }
 
 /// The placeholder for an entry whose location is not known yet.
 const HOLE: Location = Location { segment: Ordinal::MAX, offset: 0, len: 0, crc: 0, term: 0 };
 
-/// The largest gap allowed between replayed entries. It is far above any real log length, but keeps
-/// a bad index from exhausting memory.
+/// The largest gap allowed between replayed entries. The limit is far above any real log length. It
+/// keeps a corrupt entry index from exhausting memory.
 const HOLE_MAX: u64 = 1 << 28;
 
 impl Replay {
@@ -56,7 +56,7 @@ impl Replay {
             let op = format::read_op(&mut reader).map_err(|error| error.to_string())?;
             self.apply_op(segment, &mut offset, op)?;
         }
-        // If the final offset overflows `u32`, the locations recorded above were truncated.
+        // If the final offset overflows `u32`, some offsets recorded above have wrapped around.
         u32::try_from(offset).map_err(|_| "write group exceeds the maximum segment size")?;
         Ok(())
     }
@@ -133,8 +133,8 @@ impl PartialRegion {
         self.slots.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
     }
 
-    /// Stores entry locations starting at index `first`. Fills any gap to the known entries with
-    /// holes.
+    /// Stores entry locations starting at index `first`. If there is a gap between the new and the
+    /// existing entries, fills it with [`HOLE`] placeholders.
     fn insert(
         &mut self,
         first: u64,

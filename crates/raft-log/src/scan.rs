@@ -1,9 +1,10 @@
-//! Reads a segment's write groups, from the footer if possible and otherwise by scanning the file.
+//! Reads a segment's write groups. Uses the footer if there is a valid one, and scans the file if
+//! not.
 //!
-//! A write group is written only after the previous one has been fsynced. A valid frame after an
-//! invalid group therefore proves that the invalid group was once durable and is now corrupt. A
-//! following segment that starts with a later group number proves the same. Without such evidence,
-//! the invalid group is treated as a torn write.
+//! A write group is written only after the previous group has been fsynced. If an invalid group is
+//! followed by a valid frame, the invalid group must therefore have been durable, and is reported
+//! as corrupt. The same applies if the next segment starts with a later group number. If nothing
+//! follows it, the invalid group is treated as a torn write.
 
 use engine::{Error, Result};
 use types::codec::{DecodeError, Reader};
@@ -23,8 +24,8 @@ pub(crate) struct Contents {
     /// The file offset just past the last valid write group.
     pub(crate) end: u64,
     pub(crate) last: Option<LastGroup>,
-    /// The length of a torn write after `end`. Recovery zeroes it so that it can never be read as a
-    /// valid group.
+    /// The length of a torn write after `end`. Recovery zeroes these bytes so that they can never
+    /// be read as a valid group.
     pub(crate) torn_bytes: u64,
 }
 
@@ -70,8 +71,8 @@ pub(crate) fn read(file: &SegmentFile, name: u64, next: Option<u64>) -> Result<C
             None => Scan::new(file, name, len).run(None),
         };
     };
-    // The next segment is named after its first write group, so this segment must end with the
-    // preceding number.
+    // The next segment is named after its first write group, so the last group in this segment must
+    // have the number `next - 1`.
     let last = next - 1;
     if let Some(frame) = footer
         && frame.number == last
@@ -96,8 +97,8 @@ fn footer_frame(file: &SegmentFile, name: u64, len: u64) -> Result<Option<Frame>
     Ok(Some(frame).filter(|_| fits))
 }
 
-/// Reads the footer body. Returns `None` on a checksum mismatch, because a crash can tear a footer
-/// and the caller can scan the write groups instead.
+/// Reads the footer body. A checksum mismatch is not an error, because a crash can tear a footer.
+/// In that case, returns `None` so that the caller scans the write groups instead.
 fn read_footer(file: &SegmentFile, len: u64, frame: &Frame) -> Result<Option<Contents>> {
     let mut groups = vec![0; frame.digest_len as usize];
     file.read(&mut groups, len - FRAME_BYTES as u64 - u64::from(frame.digest_len))?;
@@ -143,8 +144,8 @@ struct Scan<'a> {
 /// The result of reading at an offset where a write group is expected.
 enum ScanResult {
     Group(Frame, Vec<u8>),
-    /// No valid group was found. Contains the reason and the length claimed by the frame, or 0 if
-    /// there is no frame.
+    /// No valid group was found. Contains the reason and the group length according to the frame.
+    /// The length is 0 if there is no valid frame.
     Invalid(&'static str, u64),
 }
 
@@ -266,8 +267,8 @@ impl<'a> Scan<'a> {
         Ok(None)
     }
 
-    /// Returns how many bytes after `end` must be zeroed so that a torn write is never recovered
-    /// later.
+    /// Returns how many bytes after `end` must be zeroed, so that a later recovery cannot mistake a
+    /// torn write for a valid group.
     fn torn_bytes(&mut self, end: u64, claimed: u64) -> Result<u64> {
         let bytes = claimed.max(FRAME_BYTES as u64).min(self.len - end);
         let mut at = end;
@@ -281,14 +282,14 @@ impl<'a> Scan<'a> {
         Ok(0)
     }
 
-    /// Returns all buffered bytes from `offset` onwards, at least one frame's worth. The file must
-    /// be long enough for that frame.
+    /// Returns all buffered bytes from `offset` onwards, reading from the file first if less than
+    /// one frame is buffered. The file must have at least [`FRAME_BYTES`] bytes at `offset`.
     fn window_from(&mut self, offset: u64) -> Result<&[u8]> {
         self.bytes(offset, FRAME_BYTES as u64)?;
         Ok(&self.window[(offset - self.window_start) as usize..])
     }
 
-    /// Returns `wanted` bytes at `offset`, capped at [`WINDOW_BYTES`]. The range must be within the
+    /// Returns `count` bytes at `offset`, capped at [`WINDOW_BYTES`]. The range must be within the
     /// file.
     fn bytes(&mut self, offset: u64, wanted: u64) -> Result<&[u8]> {
         let wanted = wanted.min(WINDOW_BYTES);

@@ -1,8 +1,8 @@
-//! The list of segments, oldest first, with accounting of the live data in each.
+//! The list of segments, oldest first, with accounting of the live data in each segment.
 //!
 //! On disk, a segment is identified by its *name*, the number of its first write group. In memory,
 //! it is identified by its *ordinal*, a small counter that restarts each time the log is opened. A
-//! segment without live data can be freed once it is the oldest.
+//! segment can be freed once it is the oldest segment and has no live data.
 
 use std::{
     collections::VecDeque,
@@ -23,7 +23,7 @@ pub(crate) type Ordinal = u32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Location {
     pub(crate) segment: Ordinal,
-    /// The file offset of the entry's kind byte, which the payload follows.
+    /// The file offset of the entry's kind byte. The payload follows that byte.
     pub(crate) offset: u32,
     /// The payload length in bytes.
     pub(crate) len: u32,
@@ -32,19 +32,19 @@ pub(crate) struct Location {
 }
 
 impl Location {
-    /// Returns an upper bound on the entry's disk usage, assuming that it shares a write group with
-    /// others. This covers its payload and its digest and footer records.
+    /// Returns an upper bound on the entry's disk usage: its payload plus its records in the digest
+    /// and the footer. The bound assumes that the entry shares a write group with other entries.
     pub(crate) fn cost(&self) -> u64 {
         u64::from(self.len) + ENTRY_COST
     }
 }
 
-/// The worst-case disk overhead per entry: 1 byte in the blob, 37 each in the digest and the
-/// footer, and a share of the write group's frame.
+/// The worst-case disk overhead per entry: 1 byte in the blob, 37 bytes in the digest, 37 bytes in
+/// the footer, and a share of the write group's frame.
 const ENTRY_COST: u64 = 96;
 
-/// The worst-case disk usage of a base record, or of a state record excluding its value, assuming a
-/// shared write group.
+/// The worst-case disk usage of a base record or a state record, excluding the state value. It
+/// assumes that the record shares a write group with other data.
 pub(crate) const RECORD_COST: u64 = 96;
 
 /// The buffer used to write zeros, one chunk at a time.
@@ -107,7 +107,8 @@ pub(crate) fn io_error(operation: &'static str, path: &Path, source: io::Error) 
     Error::Io { operation, path: path.to_owned(), source: Arc::new(source) }
 }
 
-/// Returns whether `error` means that the disk is full. Callers ignore that for optional writes.
+/// Returns whether `error` was caused by a full disk. Optional writes, such as preallocation and
+/// footers, are skipped on a full disk instead of poisoning the log.
 pub(crate) fn is_full(error: &Error) -> bool {
     matches!(error, Error::Io { source, .. } if is_disk_full(source))
 }
@@ -121,7 +122,7 @@ pub(crate) struct Segment {
     pub(crate) capacity: u32,
     /// The open file, or `None` until the first write group is written.
     pub(crate) file: Option<Arc<SegmentFile>>,
-    /// The live data in this segment, keyed by region id.
+    /// The live data in this segment, keyed by region ID.
     pub(crate) live: FxHashMap<u64, LiveData>,
 }
 
@@ -129,7 +130,8 @@ pub(crate) struct Segment {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LiveData {
     pub(crate) entries: u64,
-    /// The number of live base and state records, at most one of each.
+    /// The number of live base and state records. A region has at most one base record and one
+    /// state record.
     pub(crate) records: u64,
     /// The worst-case disk usage of the live entries and records.
     pub(crate) bytes: u64,
@@ -187,12 +189,12 @@ impl Segments {
         self.list.len()
     }
 
-    /// Returns the combined size of all segments at full capacity.
+    /// Returns the sum of all segments' maximum file sizes, in bytes.
     pub(crate) fn capacity(&self) -> u64 {
         self.capacity
     }
 
-    /// Returns an upper estimate of the live bytes in all segments.
+    /// Returns an upper bound on the live bytes in all segments.
     pub(crate) fn live_bytes(&self) -> u64 {
         self.live_bytes
     }
@@ -248,8 +250,8 @@ impl Segments {
     }
 }
 
-/// Consecutive entries in the same segment. Most neighbouring entries share a segment, so this
-/// saves a map lookup per entry.
+/// A run of consecutive entries in the same segment. Accounting by run avoids a map lookup per
+/// entry.
 struct Run {
     segment: Ordinal,
     entries: u64,

@@ -21,7 +21,7 @@ pub(crate) struct State {
     pub(crate) pending: Pending,
     /// The latest durable ticket.
     pub(crate) durable: Ticket,
-    /// The name of the oldest live segment, to be recorded by the next write.
+    /// The name of the oldest live segment. The next write records it on disk.
     pub(crate) oldest: u64,
     pub(crate) statistics: Statistics,
 }
@@ -138,11 +138,12 @@ impl State {
         Ok(())
     }
 
-    /// Queues a rewrite of `region`'s live data in `segment`. This covers those of `entries` that
-    /// have not changed since they were read, and any base or state record in that segment.
+    /// Queues a rewrite of `region`'s live data in `segment`. The rewrite includes the region's
+    /// base and state records if they are in `segment`, and all `entries` that have not changed
+    /// since they were read.
     ///
-    /// Returns the entries' new locations. The caller applies them once the write group is durable.
-    /// Until then, reads use the old locations.
+    /// Returns the entries' new locations. The caller must update the index with them once the
+    /// write group is durable. Until then, reads use the old locations.
     pub(crate) fn rewrite(
         &mut self,
         segment: Ordinal,
@@ -245,7 +246,7 @@ fn append(
         .zip(crcs)
         .map(|(entry, crc)| EntryDigest { len: entry.data.len() as u32, crc })
         .collect();
-    // An entries operation has a single term, so emit one operation per term.
+    // A digest operation holds entries of only one term, so emit one operation per term.
     for run in entries.chunk_by(|a, b| a.term == b.term) {
         let start = (run[0].index - first) as usize;
         let sizes = digests[start..start + run.len()].iter().copied();

@@ -11,8 +11,8 @@ use crate::{
     segments::{Ordinal, SegmentFile, io_error, is_full},
 };
 
-/// Persists appended batches and performs log maintenance. Each log has exactly one writer, owned
-/// by the log thread or by whichever thread is responsible for committing.
+/// Persists appended batches and performs log maintenance. Each log has exactly one writer, so only
+/// one thread writes to the segment files at a time.
 pub struct RaftLogWriter {
     pub(crate) shared: Arc<Shared>,
     /// The active segment.
@@ -34,8 +34,8 @@ pub(crate) struct OpenSegment {
     pub(crate) file: Arc<SegmentFile>,
     /// The file offset just past the last write group.
     pub(crate) end: u32,
-    /// The allocated length of the file. Writing past it allocates blocks, which slows down the
-    /// next fsync.
+    /// The allocated length of the file. A write past this length allocates blocks and makes the
+    /// next fsync slower.
     pub(crate) allocated: u32,
     /// The number of the last write group.
     pub(crate) last_number: u64,
@@ -47,11 +47,11 @@ pub(crate) struct OpenSegment {
 const BUFFER_KEPT_BYTES: usize = 4 << 20;
 
 /// The maximum number of full segments waiting to be sealed. If `maintain` is not called often
-/// enough, segment rotation seals the excess.
+/// enough to stay within this limit, segments are sealed during rotation.
 const FULL_MAX: usize = 1;
 
-/// The initial preallocation step. The file then doubles in size, up to `grow_bytes` per step, so
-/// that a small log stays small.
+/// The size of the first preallocation step. Each later step doubles the file, but adds at most
+/// `grow_bytes`. A small log therefore uses little disk space.
 const GROW_BYTES_MIN: u32 = 64 << 10;
 
 impl RaftLogWriter {
@@ -94,8 +94,8 @@ impl RaftLogWriter {
         let mut bytes = 0;
         for (written, group) in (1..).zip(groups) {
             bytes += group.size().group();
-            // Only the last group may advance the oldest live segment, because it may contain the
-            // operation that makes older segments obsolete.
+            // Only the last group may record the new oldest live segment. The older segments may
+            // not be obsolete until the operations in that last group are durable.
             let oldest = if written == count { oldest } else { self.durable_oldest };
             self.write_group(group, oldest)?;
             self.durable_oldest = oldest;
@@ -144,7 +144,8 @@ impl RaftLogWriter {
             let grow_by = end.max(GROW_BYTES_MIN).min(self.shared.options.grow_bytes);
             let allocated = end.saturating_add(grow_by).min(open.capacity);
             match open.file.write_zeros(u64::from(end), u64::from(allocated)) {
-                // Preallocation is optional, and the write group itself may still fit.
+                // Ignore a full disk here. Preallocation is optional, and the write group itself
+                // may still fit.
                 Err(error) if is_full(&error) => {}
                 written => {
                     written?;
@@ -165,8 +166,8 @@ impl RaftLogWriter {
         Ok(())
     }
 
-    /// Rotates to the segment of `group`. Reuses a spare if one is available, and otherwise creates
-    /// a file that grows on demand.
+    /// Rotates to the segment that `group` belongs to. Reuses a spare if one is available. Without
+    /// a spare, creates a file that grows on demand.
     fn rotate_segment(&mut self, group: &WriteGroup) -> engine::Result<()> {
         self.full.extend(self.open.take());
         while FULL_MAX < self.full.len() {
@@ -182,8 +183,8 @@ impl RaftLogWriter {
         }
         let file = Arc::new(self.shared.open_file(path)?);
         let allocated = if spare.is_some() { capacity } else { 0 };
-        // Make the new name durable before writing. Otherwise a crash could leave this segment's
-        // data under the file's old name.
+        // Make the new file name durable before writing. If the rename were lost in a crash, this
+        // segment's data would be left under the file's old name.
         self.shared.sync_dir()?;
         {
             let mut state = self.shared.state();

@@ -4,10 +4,10 @@
 //! - A bit flipped in every byte of durable data.
 //! - Power loss at every I/O operation during syncs, maintenance and the subsequent recovery.
 //!
-//! Each state must recover to a prefix of the appended batches that includes all durable ones. If
-//! durable data is corrupt, either recovery or the read of the affected entry must fail with the
-//! file and offset. One exception is allowed and counted: corruption in the last write group looks
-//! like a torn write, so that group is lost.
+//! Each state must recover to a prefix of the appended batches, and that prefix must include all
+//! durable batches. If durable data is corrupt, either recovery or the read of the affected entry
+//! must fail with the file and offset. One exception is allowed and counted: corruption in the last
+//! write group looks like a torn write, so that group is lost.
 //!
 //! `RAFT_LOG_STATES` sets the number of states. CI uses 200,000.
 
@@ -26,7 +26,7 @@ use crate::model::{Model, Op, batch, dir, open};
 /// The default number of disk states, summed over all tests in this file.
 const STATES: u64 = 200_000;
 
-/// Returns the number of states that a test must check, given its percentage of the total.
+/// Returns how many disk states a test must check: `percent` percent of the total.
 fn states(percent: u64) -> u64 {
     let states = env::var("RAFT_LOG_STATES").map_or(STATES, |states| states.parse().unwrap());
     states * percent / 100
@@ -59,8 +59,8 @@ fn files(fs: &SimFs) -> Files {
     fs.list(dir()).unwrap().into_iter().map(read).collect()
 }
 
-/// Returns the path and write group ranges of the active segment, which is the last one with a
-/// write group.
+/// Returns the path and write group ranges of the active segment. The active segment is the last
+/// segment that contains a write group.
 fn open_segment(files: &Files) -> (&Path, Vec<Range<usize>>) {
     let segment_files = files.iter().rev().filter(|(path, _)| path.extension().unwrap() == "log");
     segment_files
@@ -88,7 +88,7 @@ fn groups(path: &Path, bytes: &[u8]) -> Vec<Range<usize>> {
     groups
 }
 
-/// A log that receives random appends, with its expected contents after each one.
+/// A log that receives random appends, and the log's expected contents after each append.
 struct Run {
     fs: SimFs,
     log: RaftLog,
@@ -135,7 +135,8 @@ fn torn_write_group_is_recovered_atomically() {
         seed += 1;
         let rng = &mut Rng::new(seed);
         let mut run = Run::new(SimFs::new());
-        // Vary the history. The first segment grows on demand, while later ones are preallocated or
+        // Vary the number of earlier appends, so that the torn write hits different kinds of
+        // segment. The first segment grows on demand, and later segments are preallocated or
         // recycled.
         for _ in 0..rng.range(0..25) {
             run.append(rng, short);
@@ -154,8 +155,8 @@ fn torn_write_group_is_recovered_atomically() {
     assert!(target <= counts.states && 0 < counts.intact && 0 < counts.truncated);
 }
 
-/// Checks recovery from partial writes of the last write group in `after`, applied on top of
-/// `before`.
+/// Simulates partial writes of the last write group in `after` on top of the disk state `before`,
+/// and checks recovery from each partial write.
 fn check_torn_writes(
     before: &SimFs,
     after: &Files,
@@ -208,8 +209,8 @@ fn check_torn_writes(
     let sectors: Vec<Range<usize>> = (group.start / 512..group.end.div_ceil(512))
         .map(|sector| (sector * 512).max(group.start)..((sector + 1) * 512).min(group.end))
         .collect();
-    // Try every subset of the last eight sectors, combined with a random subset of the earlier
-    // ones.
+    // Persist every subset of the last eight sectors, each combined with a random subset of the
+    // earlier sectors.
     let last = sectors.len().min(8);
     for subset in 0..1_u64 << last {
         let others = rng.u64() << last;
@@ -260,7 +261,7 @@ fn corruption_is_detected_or_harmless() {
 }
 
 /// Checks recovery after single bit flips. Flips every bit of the active segment's write groups,
-/// and one bit of each remaining segment byte.
+/// and one bit of every other byte in the segment files.
 fn check_bit_flips(fs: &SimFs, history: &[Model], counts: &mut Counts) {
     let files = files(fs);
     let (last_path, last_groups) = open_segment(&files);
@@ -350,7 +351,7 @@ impl Script {
     }
 
     /// Runs the steps until power is lost. Returns the number of attempted appends and the number
-    /// of durable ones.
+    /// of durable appends.
     fn perform(&self, fs: &SimFs) -> (usize, usize) {
         let (mut appended, mut durable) = (0, 0);
         let Ok((log, mut writer)) = open(fs, &tiny()) else { return (appended, durable) };
@@ -415,9 +416,9 @@ fn rewritten_by(script: &Script) -> u64 {
 /// The recovered contents must be one of `allowed`, and must not change once a recovery has
 /// completed. Finally checks that the log accepts new writes.
 ///
-/// An interrupted recovery has not exposed its result, so the next one may recover more. For
-/// example, the zeros written over a torn group may be exactly the bytes that the group was
-/// missing.
+/// An interrupted recovery never exposed its result, so the next recovery may return more batches.
+/// For example, zeroing a torn write group can complete the group, if the missing bytes happened to
+/// be zeros.
 fn restart(crashed: &SimFs, allowed: &[Model], rng: &mut Rng, counts: &mut Counts) {
     let mut survived: Option<Model> = None;
     for operations in 0.. {

@@ -14,7 +14,7 @@ fn append(log: &RaftLog, index: u64) -> Result<Ticket, Error> {
     log.append(batch)
 }
 
-/// Returns a log with several segments, all but the last of which are sealed.
+/// Returns a log with several segments. All segments except the last are sealed.
 fn filled(fs: &SimFs) -> (RaftLog, RaftLogWriter) {
     let (log, mut writer) = open(fs, &small()).unwrap();
     for index in 1..=60 {
@@ -81,8 +81,8 @@ fn failed_fsync_poisons_the_log() {
 
 #[test]
 fn recovery_after_failed_fsync_makes_recovered_data_durable() {
-    // Fail each fsync in turn: that of a write group, of the directory for a new segment, and of
-    // that segment's first groups.
+    // Each iteration fails a different fsync: a write group's fsync, the directory fsync for a new
+    // segment, or the fsync of one of the new segment's first write groups.
     for failing in 0..4 {
         let fs = SimFs::new();
         let (log, mut writer) = open(&fs, &small()).unwrap();
@@ -99,7 +99,7 @@ fn recovery_after_failed_fsync_makes_recovered_data_durable() {
         }
         drop((log, writer));
         // Restart the process without a reboot. The failed write is visible in the page cache, but
-        // a later fsync alone would not flush it.
+        // a later fsync would not flush it unless recovery writes the data again.
         let (log, mut writer) = open(&fs, &small()).unwrap();
         let last = log.bounds(1).unwrap().last_index;
         assert!(last == index || last == index - 1, "unexpected last index {last}");
@@ -135,7 +135,7 @@ fn recovery_zeroes_torn_write() {
     open(&fs, &small()).unwrap();
     let bytes = fs.read(path).unwrap().unwrap();
     assert!(bytes[end..].iter().all(|byte| *byte == 0));
-    // The discarded write group must stay lost even if the corrupt bit flips back.
+    // The discarded write group must not reappear, even if the corrupt bit flips back.
     fs.flip_bit(path, 8 * (len - 1)).unwrap();
     assert_eq!(open(&fs, &small()).unwrap().0.bounds(1).unwrap().last_index, 1);
 }
@@ -231,11 +231,11 @@ fn missing_segment_is_detected() {
         let error = open(&fs, &small()).unwrap_err().to_string();
         let position = segments.iter().position(|path| path == missing).unwrap();
         let expected = match position.checked_sub(1) {
-            None => format!("/raft is damaged: raft log write groups 1 to {} are missing", {
+            None => format!("/raft is corrupt: raft log write groups 1 to {} are missing", {
                 let next = segments[1].file_stem().unwrap().to_str().unwrap();
                 next.parse::<u64>().unwrap() - 1
             }),
-            Some(before) => format!("{} is damaged: at offset ", segments[before].display()),
+            Some(before) => format!("{} is corrupt: at offset ", segments[before].display()),
         };
         assert!(error.starts_with(&expected), "{error}");
     }
@@ -245,8 +245,8 @@ fn missing_segment_is_detected() {
 fn missing_first_segment_is_detected_without_replay_errors() {
     let fs = SimFs::new();
     let (log, mut writer) = open(&fs, &small()).unwrap();
-    // Region 5 appears only in the first segment, and region 1 ends up removed. Replaying the other
-    // segments therefore finds no inconsistency.
+    // Region 5 appears only in the first segment, and region 1 is removed in the end. Replaying
+    // only the later segments therefore finds no inconsistency.
     let mut batch = LogBatch::new();
     batch.put_state(5, Bytes::from_static(b"vote"));
     log.append(batch).unwrap();
@@ -314,7 +314,7 @@ fn corrupt_entry_read_reports_entry_and_poisons_log() {
     assert_eq!(
         message,
         format!(
-            "{} is damaged: at offset {offset}: checksum mismatch for entry 1 of region 1",
+            "{} is corrupt: at offset {offset}: checksum mismatch for entry 1 of region 1",
             path.display()
         )
     );

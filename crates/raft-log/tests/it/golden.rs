@@ -154,7 +154,7 @@ fn footer_and_rewrite_encodings_are_stable() {
         match ops {
             0 => batch.append(1, vec![entry(300)]),
             1 => batch.put_state(1, Bytes::from_static(b"vote")),
-            // This batch starts a new segment, and its data is garbage immediately.
+            // This batch starts a new segment. It also removes the region, so its data is not live.
             _ => batch.append(2, vec![entry(500)]).remove(2),
         };
         log.append(batch).unwrap();

@@ -1,5 +1,5 @@
-//! Integration tests for the Raft log. They compare its contents with a model, including after
-//! crashes, and check that it detects corruption.
+//! Integration tests for the Raft log. They compare the log's contents with a reference model,
+//! including after crashes, and check that the log detects corruption.
 #![allow(clippy::unwrap_used, reason = "tests report failures by panicking")]
 
 mod basics;

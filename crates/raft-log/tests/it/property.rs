@@ -34,7 +34,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// The durable contents of the log, and the batches appended since.
+/// The durable contents of the log, and the appended batches that are not yet known to be durable.
 struct History {
     durable: Model,
     appended: Vec<Vec<Op>>,
@@ -56,8 +56,8 @@ impl History {
         }
     }
 
-    /// Accepts `found` as the recovered contents. Panics unless it equals the durable contents plus
-    /// a prefix of the appended batches.
+    /// Checks that the recovered contents `found` equal the durable contents plus a prefix of the
+    /// appended batches, and makes `found` the new durable contents. Panics on a mismatch.
     fn check_recovered(&mut self, found: &Model) {
         let mut model = self.durable.clone();
         let mut survivors = 0;

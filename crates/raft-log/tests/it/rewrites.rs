@@ -121,8 +121,8 @@ impl File for HookedFile {
     }
 }
 
-/// Returns the concurrent changes to test on region 1, which has entries 1 to 6 and a state in the
-/// oldest segment.
+/// Returns the concurrent changes to test on region 1. That region has entries 1 to 6 and a state
+/// record in the oldest segment.
 fn changes() -> Vec<Vec<Op>> {
     let region = 1;
     vec![
@@ -148,7 +148,8 @@ fn changes_during_rewrite_are_preserved() {
     }
 }
 
-/// Fills a log until region 1 gets rewritten, and appends `ops` at the given point of the rewrite.
+/// Fills a log until maintenance rewrites region 1, and appends `ops` at the given `point` of the
+/// rewrite.
 fn rewrite(point: IoPoint, ops: &[Op]) {
     let fs = SimFs::new();
     let hook_slot = HookSlot::default();

@@ -1,4 +1,4 @@
-//! Runs readers and appenders concurrently with the writer while it frees and recycles segments.
+//! Runs readers and appenders concurrently while the writer frees and recycles segments.
 
 use std::{
     sync::{
@@ -93,7 +93,8 @@ fn concurrent_appends_during_rewrites_are_preserved() {
             let mut appends = 0;
             while appends < 4000 || (appends < 400_000 && log.statistics().rewritten_bytes == 0) {
                 appends += 1;
-                // Wait for the writer, so that it keeps up under any thread scheduling.
+                // Wait for the writer thread, so that the appender cannot outrun it under any
+                // thread scheduling.
                 while passes.load(Ordering::Relaxed) < appends / 20 {
                     thread::yield_now();
                 }
