@@ -52,8 +52,8 @@ pub enum AdminCommand {
     },
 }
 
-/// A region created by a split. It extends from its start key to the next child's start key, or to
-/// the parent's end key.
+/// A region created by a split. Its range extends from `start` to the next child's start key. The
+/// last child ends at the parent's end key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitChild {
     /// The child's start key, encoded as in the engine.

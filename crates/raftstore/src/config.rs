@@ -17,12 +17,13 @@ pub struct StoreConfig {
     /// The number of applied entries in a region's log at which the leader proposes a log
     /// compaction.
     pub log_gc_entries: u64,
-    /// The log size in bytes above which the leader proposes a log compaction. It also limits the
-    /// bytes retained for a lagging follower.
+    /// The log size in bytes above which the leader proposes a log compaction. This is also the
+    /// maximum log size that compaction retains for a lagging follower.
     pub log_gc_bytes: u64,
     /// The number of applied entries that log compaction retains for a lagging follower.
     pub log_gc_retain_entries: u64,
-    /// The interval between heartbeats of an unchanged region to the scheduler, in ticks.
+    /// The interval, in ticks, at which a leader sends a region heartbeat to the scheduler if the
+    /// region has not changed.
     pub report_ticks: u32,
     /// The number of ticks without a response after which the leader reports a peer as down.
     pub down_ticks: u64,
@@ -39,8 +40,8 @@ pub struct StoreConfig {
     /// The maximum number of snapshots installed concurrently. The store drops further snapshots,
     /// and the leader resends them.
     pub snapshots_receiving_max: usize,
-    /// The number of ticks for which an unused snapshot stays cached. It is also the backoff after
-    /// snapshot generation fails.
+    /// The number of ticks for which an unused snapshot stays cached. The same value is the backoff
+    /// after snapshot generation fails.
     pub snapshot_ticks: u64,
     /// The number of ticks without a leader after which a peer checks whether it has been removed
     /// from its region.
@@ -55,8 +56,8 @@ pub struct StoreConfig {
     /// The number of ticks after which a hibernated follower wakes to check that its leader still
     /// exists.
     pub hibernate_recheck_ticks: u64,
-    /// The maximum number of vote requests buffered for regions that a pending split will create on
-    /// this store.
+    /// The maximum number of vote requests to buffer for regions that do not exist on this store
+    /// yet because their split has not been applied.
     pub early_votes_max: usize,
     /// The interval between resolved timestamp updates for regions led by this store, in ticks. 0
     /// disables the updates.

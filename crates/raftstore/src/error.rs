@@ -11,7 +11,7 @@ pub enum Error {
     /// The Raft log failed.
     #[error(transparent)]
     Log(#[from] raft_log::Error),
-    /// A Raft node rejected its persisted state, or found that it conflicts with another peer's
+    /// A Raft node found that its persisted state is invalid or conflicts with another peer's
     /// state.
     #[error("region {region}: {error}")]
     Raft {
@@ -20,7 +20,7 @@ pub enum Error {
         /// The underlying Raft error.
         error: raft::Error,
     },
-    /// The Raft log does not connect to the engine's applied index, so entries are missing.
+    /// The Raft log starts after the engine's applied index, so the entries in between are missing.
     #[error(
         "entries are missing from region {region}: applied index is {applied}, but the Raft log \
          starts after index {base}; the engine has lost durable writes, so remove the store and \

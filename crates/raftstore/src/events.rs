@@ -61,14 +61,14 @@ pub enum Input<A> {
         /// The region's approximate size and split keys.
         found: SplitCheck,
     },
-    /// The free disk space level has changed. It only restricts writes to leaders on this store.
-    /// Reads, admin commands and replication to followers continue at any level.
+    /// The free disk space level has changed. The level only restricts write requests to leaders on
+    /// this store. Reads, admin commands and replication to followers continue at any level.
     DiskSpace(DiskSpace),
     /// Requests a heartbeat from every leader on this store, because the scheduler may have lost
     /// its region state.
     ReportAll,
-    /// Starts transferring all leaders away before the store shuts down. The store keeps serving,
-    /// and emits [`Output::LeadersDrained`] when it is done.
+    /// Starts transferring all leaders away before the store shuts down. The store keeps serving
+    /// requests, and emits [`Output::LeadersDrained`] when the drain is complete.
     DrainLeaders {
         /// Other stores that are shutting down too. They are not used as transfer targets.
         stopping: Vec<StoreId>,
@@ -78,17 +78,17 @@ pub enum Input<A> {
     RegionFetched(Region),
     /// The result of [`Output::ScanLocks`].
     LocksScanned {
-        /// The `since` value from the output.
+        /// The `since` value of the corresponding [`Output::ScanLocks`].
         since: u64,
-        /// A timestamp fetched after the output was emitted. It must differ from the timestamp of
-        /// every other scan.
+        /// A timestamp fetched after [`Output::ScanLocks`] was emitted. Every scan must use a
+        /// different timestamp.
         ts: TimeStamp,
-        /// Key ranges in which a transaction may still commit at or below `ts`, each with the
-        /// timestamp up to which it is resolved.
+        /// Key ranges in which a transaction may still commit at or below `ts`, each with its own
+        /// resolved timestamp.
         locked: Vec<(KeyRange, TimeStamp)>,
     },
-    /// Clears the follower read with this number ([`Output::CheckReadTs`]). No transaction can
-    /// still choose a commit timestamp at or below the read's timestamp.
+    /// The response to the [`Output::CheckReadTs`] with this number. The follower read may proceed,
+    /// because no transaction can still choose a commit timestamp at or below the read timestamp.
     ReadCleared(u64),
     /// The transport failed to send a message to a peer.
     Unreachable {
@@ -144,7 +144,7 @@ pub enum Output<A> {
         result: Result<Response<A>, RegionError>,
     },
     /// Serve a read. The driver must take an engine snapshot, validate it with
-    /// [`check_read`](crate::store::check_read), and then read from it.
+    /// [`check_read`](crate::store::check_read), and then read from that snapshot.
     Read {
         /// The request's token.
         token: Token,
@@ -159,7 +159,8 @@ pub enum Output<A> {
     /// Publish a peer's new view. The driver must do so before it sends any message from the same
     /// loop iteration.
     View(Box<PeerView>),
-    /// Publish a peer's new lease. This replaces [`Output::View`] when only the lease has changed.
+    /// Publish a peer's new lease. The store emits this instead of [`Output::View`] when only the
+    /// lease has changed.
     Lease {
         /// The peer's region.
         region_id: RegionId,
@@ -173,8 +174,8 @@ pub enum Output<A> {
     },
     /// Send a region heartbeat to the scheduler.
     Report(Box<RegionReport>),
-    /// Fetch a region from the scheduler, and deliver [`Input::RegionFetched`] if it exists. A peer
-    /// emits this periodically while it has no leader.
+    /// Fetch a region from the scheduler, and deliver [`Input::RegionFetched`] if the region
+    /// exists. A peer without a leader emits this periodically.
     FetchRegion {
         /// The region to fetch.
         region_id: RegionId,
@@ -191,15 +192,15 @@ pub enum Output<A> {
         since: u64,
     },
     /// Publish new resolved timestamps. Each region has applied every write that will ever commit
-    /// at or below its timestamp.
+    /// at or below its resolved timestamp.
     Resolved {
         /// The regions and their resolved timestamps.
         regions: Vec<(RegionId, TimeStamp)>,
     },
     /// Check the timestamp of a follower read. The driver must raise `max_ts`, so that commit
-    /// timestamps chosen from now on are higher. It then delivers [`Input::ReadCleared`], unless a
-    /// commit at or below the timestamp is in flight. The store repeats this output until the read
-    /// is cleared.
+    /// timestamps chosen from now on are above `ts`. The driver then delivers
+    /// [`Input::ReadCleared`], unless a commit at or below `ts` is in flight. The store repeats
+    /// this output until it receives `ReadCleared`.
     CheckReadTs {
         /// Identifies the read.
         number: u64,
@@ -210,15 +211,15 @@ pub enum Output<A> {
     },
     /// Run a split check ([`SplitJob::run`]), then deliver [`Input::SplitChecked`].
     CheckSplit(SplitJob),
-    /// Ask the scheduler for new IDs for each split key, then submit a
-    /// [`RequestKind::Split`](crate::store::RequestKind::Split) with them.
+    /// Ask the scheduler to allocate region and peer IDs for each split key, then submit a
+    /// [`RequestKind::Split`](crate::store::RequestKind::Split) with those IDs.
     AskSplit {
         /// The current state of the region to split.
         region: Region,
         /// The split keys.
         keys: Vec<Bytes>,
     },
-    /// The store has no transferable leaders left. It emits this once after
+    /// The store has no transferable leaders left. This is emitted once after
     /// [`Input::DrainLeaders`].
     LeadersDrained {
         /// The number of regions whose leadership moved to another store.

@@ -3,10 +3,10 @@
 //!
 //! An existing region loses no data even if the scheduler does reuse its ID:
 //!
-//! - A leader rejects a split if its store already knows the ID of a new region.
-//! - The leader cannot know the IDs on other stores. A follower that has a different region with a
-//!   child's ID keeps that region and does not create the child. The split still applies on every
-//!   replica, and the child runs on its other peers.
+//! - A leader rejects a split if a child's region ID is already in use on the leader's store.
+//! - The leader cannot know the IDs on other stores. If a follower's store already has a different
+//!   region with a child's ID, the store keeps that region and does not create the child. The split
+//!   still applies on every replica, and the child runs on the other stores.
 //! - Messages are addressed by ID, so peers of two regions with the same ID can receive each
 //!   other's messages. They detect this by comparing start keys ([`is_id_collision`]). Every
 //!   message that can be a peer's first contact includes the start key.
@@ -26,15 +26,16 @@ use crate::{
 /// The maximum bytes of log entries read at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Returns the highest store, region or peer ID that this store knows. This includes destroyed
-/// peers and IDs in unapplied log entries. It is safe to call while the store is running.
+/// Returns the highest store, region or peer ID that this store knows, including the IDs of
+/// destroyed peers and IDs in unapplied log entries. This function is safe to call while the store
+/// is running.
 ///
 /// # Errors
 /// Returns an error if the engine or the Raft log fails or is corrupt.
 pub fn highest_id(engine: &dyn Engine, log: &RaftLog) -> Result<u64> {
     let mut highest = 0;
-    // Scan the log first. Entries that are applied concurrently then show up in the engine snapshot
-    // below.
+    // Scan the log before taking the engine snapshot, so that an entry that is applied concurrently
+    // is seen in at least one of the two.
     for id in log.regions() {
         highest = highest.max(id).max(highest_in_log(engine, log, RegionId(id))?);
     }
@@ -84,8 +85,8 @@ fn highest_in_entry(region: RegionId, entry: LogEntry) -> Result<u64> {
     let entry = from_log(entry).map_err(|_| corrupt(DecodeError::Invalid("entry kind")))?;
     if entry.kind == EntryKind::ConfChange {
         let change = ConfChange::decode(&entry.data).map_err(corrupt)?;
-        // The leader's automatic change to leave a joint configuration has no context and thus no
-        // IDs.
+        // The conf change that the leader proposes automatically to leave a joint configuration has
+        // no context, and thus no IDs.
         if change.context.is_empty() {
             return Ok(0);
         }

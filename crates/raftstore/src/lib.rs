@@ -1,9 +1,9 @@
 //! Multi-Raft: runs the Raft groups of all regions on one store.
 //!
 //! A [`Store`] holds one peer for each of its regions. A peer consists of a Raft node, its log and
-//! its pending requests. The [`Applier`] applies committed entries to the engine. Both are state
-//! machines that never block. A driver feeds them inputs and performs their outputs, using threads
-//! in production and virtual time in the simulator.
+//! its pending requests. The [`Applier`] applies committed entries to the engine. The store and the
+//! applier are state machines that never block. A driver feeds them inputs and performs their
+//! outputs, using threads in production and virtual time in the simulator.
 //!
 //! ```text
 //!  requests, messages, ticks          LogSynced, Applied, EngineSynced
@@ -32,9 +32,9 @@
 //! fsync.
 //!
 //! The store syncs the engine (`Output::SyncEngine`) before it compacts a log, removes the log of a
-//! destroyed peer, or deletes the file of an installed snapshot. So either a region's log reaches
-//! back to the engine's durable applied index, or a snapshot file covers the gap. The store fails
-//! to open in any other state (`store/open.rs`).
+//! destroyed peer, or deletes the file of an installed snapshot. After a crash, a region's log
+//! therefore holds every entry after the engine's applied index, or a snapshot file covers the gap.
+//! If neither is true, the store fails to open (`store/open.rs`).
 #![forbid(unsafe_code)]
 
 mod admin;

@@ -20,11 +20,13 @@ const CONF_CHANGE: u8 = 1;
 pub(crate) struct LogStorage {
     region: RegionId,
     log: RaftLog,
-    /// The initial state. It is freed once Raft has read it, because a store can have many peers.
+    /// The initial hard state and configuration. They are freed once Raft has read them, to save
+    /// memory on a store with many peers.
     initial: RefCell<Option<Box<(HardState, ConfState)>>>,
     /// The most recently generated snapshot, cached for Raft to send.
     snapshot: RefCell<Option<Box<Snapshot>>>,
-    /// The minimum index of a snapshot that Raft requested and the cache could not provide.
+    /// The minimum index of the snapshot that Raft has requested. Set only if the cached snapshot
+    /// could not satisfy the request.
     requested_index: Cell<Option<u64>>,
     /// Whether Raft has used the cached snapshot since the last call to `take_used`.
     is_used: Cell<bool>,
@@ -48,8 +50,8 @@ impl LogStorage {
         if conf != ConfState::default() {
             hard_state.term = hard_state.term.max(FIRST_TERM);
         }
-        // Applied entries are committed. The stored commit index can be lower, because a change to
-        // the commit index alone is never fsynced.
+        // Applied entries are committed. The stored commit index can be lower than the applied
+        // index, because a hard state update that only changes the commit index is never fsynced.
         hard_state.commit = hard_state.commit.max(applied);
         let initial = RefCell::new(Some(Box::new((hard_state, conf))));
         let (snapshot, requested_index, is_used) =

@@ -26,16 +26,17 @@ pub enum MessageBody {
     Raft {
         /// The Raft message.
         message: Message,
-        /// The sender's key range for the region. A store without the region uses it to detect that
-        /// an unapplied split will create the region. Messages that cannot create a peer carry the
-        /// full key range instead.
+        /// The region's key range as known to the sender. A store that does not have the region
+        /// uses the range to detect that an unapplied split will create the region. Messages that
+        /// cannot create a peer carry an unbounded range instead.
         range: KeyRange,
     },
-    /// Sent by a peer that has no leader. The receiver responds with [`MessageBody::PeerRemoved`]
-    /// if it knows that the sender was removed.
+    /// Asks whether the sender, which has no leader, is still a member of the region. If the
+    /// receiver knows that the sender was removed, it responds with [`MessageBody::PeerRemoved`].
     CheckStalePeer,
-    /// A store-level notice that these idle leaders are hibernating, and that their followers
-    /// should too. It implies that each region's log is fully replicated and committed.
+    /// A store-level notice that the sender's leaders of these regions are hibernating, and that
+    /// the followers should hibernate too. It implies that each region's log is fully replicated
+    /// and committed.
     Hibernate {
         /// One notice for each affected peer on the receiving store.
         regions: Vec<HibernateNotice>,
@@ -58,7 +59,7 @@ pub enum MessageBody {
         ts: TimeStamp,
     },
     /// A store-level request to confirm that the sender still leads these regions. Each region's
-    /// resolved timestamp becomes valid once a quorum confirms.
+    /// resolved timestamp becomes valid once a quorum has confirmed the leader.
     CheckLeader {
         /// Identifies the round. A store never uses the same timestamp twice.
         ts: TimeStamp,
@@ -70,7 +71,7 @@ pub enum MessageBody {
     CheckLeaderResponse {
         /// The timestamp that identifies the round.
         ts: TimeStamp,
-        /// The regions that the sender does not confirm.
+        /// The regions whose leader the sender does not confirm.
         except: Vec<RegionId>,
     },
     /// A store-level notice that a quorum confirmed a [`MessageBody::CheckLeader`] round, so its

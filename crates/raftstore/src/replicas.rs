@@ -11,14 +11,14 @@ use crate::{
     state::{self, ApplyState, PeerState},
 };
 
-/// Returns all current and destroyed peers of the store `own`, ordered by region ID. It is safe to
-/// call while the store is running.
+/// Returns all current and destroyed peers of the store `store_id`, ordered by region ID. This
+/// function is safe to call while the store is running.
 ///
 /// # Errors
 /// Returns an error if the engine or the Raft log fails or is corrupt.
 pub fn replicas(engine: &dyn Engine, log: &RaftLog, own: StoreId) -> Result<Vec<Replica>> {
-    // Read the log first. Its base index then exceeds the applied index read below only if a
-    // snapshot is being installed.
+    // Read the log before the engine. In this order, the log's base index can exceed the applied
+    // index only if a snapshot is being installed.
     let mut logs = BTreeMap::new();
     for region in log.regions() {
         logs.insert(region, log_span(log, region)?);

@@ -38,10 +38,10 @@ pub enum RequestKind {
         last: Bytes,
         /// The encoded command.
         command: Bytes,
-        /// Set if the caller derived the command from data that it read while this peer was the
-        /// leader in the given term ([`PeerView::leader_term`](crate::PeerView::leader_term)). In
-        /// any other term the peer returns `NotLeader`, because another leader may have written
-        /// since.
+        /// The term in which this peer was the leader
+        /// ([`PeerView::leader_term`](crate::PeerView::leader_term)) when the caller read the data
+        /// that the command depends on, if any. In any other term the peer returns `NotLeader`,
+        /// because another leader may have changed that data.
         term: Option<u64>,
         /// Whether the leader accepts the command at [`DiskSpace::Low`]. Deletions and commands
         /// that finish a transaction are urgent.
@@ -52,9 +52,9 @@ pub enum RequestKind {
         /// Whether a follower may serve the read after getting a read index from the leader.
         replica_read: bool,
     },
-    /// Performs a ReadIndex on any replica for a transaction that reads at `ts`, so that it sees
-    /// every commit at or below `ts`. If the peer is the leader, the caller must already have
-    /// raised `max_ts` to `ts`.
+    /// Performs a ReadIndex on any replica for a transaction that reads at `ts`, so that the
+    /// transaction sees every commit at or below `ts`. If the peer is the leader, the caller must
+    /// already have raised `max_ts` to `ts`.
     ReadAt {
         /// The transaction's read timestamp.
         ts: TimeStamp,
@@ -67,8 +67,8 @@ pub enum RequestKind {
     /// Splits the region in half. The store finds the middle key and emits it as
     /// [`Output::AskSplit`](crate::store::Output::AskSplit).
     SplitHalf,
-    /// Changes the region's membership. One change is applied in a single step, and several use
-    /// joint consensus.
+    /// Changes the region's membership. A single change is applied in one step, and multiple
+    /// changes use joint consensus.
     ConfChange {
         /// The peers to change, each with its new role. `None` removes the peer.
         changes: Vec<(Option<PeerRole>, Member)>,
@@ -91,7 +91,8 @@ pub enum RequestKind {
     },
 }
 
-/// The free disk space level of a store, which determines the writes that its leaders accept.
+/// The free disk space level of a store. The level determines which writes the store's leaders
+/// accept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskSpace {
     /// The disk is full. Leaders reject all writes.

@@ -241,8 +241,8 @@ impl Snapshots {
         Ok(Some(Descriptor { region, applied, bytes }))
     }
 
-    /// Deletes a region's received snapshots at or before `applied`. The peer has applied that
-    /// index, so it will never install them.
+    /// Deletes a region's received snapshots at or before `applied`. The peer has already applied
+    /// that index, so it will never install these snapshots.
     pub fn delete_received(&self, region: RegionId, applied: ApplyState) -> Result<()> {
         self.remove_if(|file| {
             file.was_received && file.region == region && file.applied.index <= applied.index
@@ -297,7 +297,8 @@ impl fmt::Display for FileName {
 }
 
 impl FileName {
-    /// Parses the file name in `path`. Returns `None` if it does not name a complete snapshot.
+    /// Parses the file name in `path`. Returns `None` for temporary files and other files that are
+    /// not snapshots.
     fn parse(path: &Path) -> Option<FileName> {
         let name = path.file_name()?.to_str()?.strip_suffix(".snapshot")?;
         let mut parts = name.split('-');

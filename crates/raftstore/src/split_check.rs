@@ -1,9 +1,9 @@
 //! Split checks: measures the size of a region and finds split keys.
 //!
-//! [`check`] can scan a lot of data, so it runs as a background job. It scans a small region
-//! completely. For a larger region it scans the start and then asks the engine for a size estimate.
-//! It scans the rest only if the estimate is close to the limits, and picks split keys that yield
-//! regions of the target size.
+//! [`check`] can scan a lot of data, so it runs as a background job. A small region is scanned in
+//! full. For a larger region, the check scans the start of the range and then asks the engine for a
+//! size estimate. The scan continues only if the estimate is close to the limits or above them. The
+//! split keys are chosen to yield regions of the target size.
 //!
 //! With [`KeyEncoding::Encoded`], a split never separates the MVCC versions of a user key, in any
 //! column family.
@@ -13,12 +13,12 @@ use types::{Bytes, Cf, KeyRange, RegionEpoch, RegionId, key};
 
 use crate::error::Result;
 
-/// The bytes to scan before asking the engine for a size estimate. An estimate costs more than a
-/// scan of this size.
+/// The number of bytes to scan before asking the engine for a size estimate. Scanning this much is
+/// cheaper than an estimate.
 const ESTIMATE_AFTER_BYTES: u64 = 1 << 20;
 
-/// The bytes to scan from one engine snapshot before taking a new one. A snapshot pins in-memory
-/// data, regardless of how much is written after it.
+/// The number of bytes to scan from one engine snapshot before taking a new one. A long-lived
+/// snapshot would keep in-memory data from being freed while writes continue.
 const BYTES_PER_SNAPSHOT: u64 = if cfg!(test) { 50 } else { 8 << 20 };
 
 /// The maximum number of split keys per check. A later check splits the remainder.
@@ -128,8 +128,8 @@ pub fn check(
         if next_snapshot_at <= finder.size && split_boundary(key, encoding) != finder.last {
             next_snapshot_at = finder.size + BYTES_PER_SNAPSHOT;
             let rest = KeyRange::new(Bytes::copy_from_slice(key), range.end.clone());
-            // A cursor holds one block of every SST in memory, so drop the old one before opening
-            // the next.
+            // A cursor holds one block of every SST in memory, so drop the old cursor before
+            // opening a new one.
             drop(cursor);
             cursor = Cursor::new(&*engine.snapshot()?, &rest)?;
             continue;
@@ -154,7 +154,8 @@ pub fn check(
     Ok(finder.finish())
 }
 
-/// Finds a key that splits `range` in half, if there is one. Does not measure the size.
+/// Finds a key that splits `range` in half, if there is one. The size and key count in the result
+/// are 0.
 ///
 /// # Errors
 /// Returns an error if the engine fails.
@@ -178,8 +179,8 @@ pub fn halve(engine: &dyn Engine, range: &KeyRange, encoding: KeyEncoding) -> Re
     Ok(SplitCheck { split_keys, ..SplitCheck::default() })
 }
 
-/// Returns the prefix of a stored key that can serve as a split key, which excludes any timestamp
-/// suffix.
+/// Returns a stored key without its timestamp suffix, if it has one. The result is a valid split
+/// key.
 fn split_boundary(stored: &[u8], encoding: KeyEncoding) -> &[u8] {
     match encoding {
         KeyEncoding::Raw => stored,
@@ -196,9 +197,9 @@ struct SplitKeyFinder<'a> {
     last: Vec<u8>,
     size: u64,
     keys: u64,
-    /// The bytes and keys since the last split key.
+    /// The number of bytes and keys scanned since the last split key.
     current: (u64, u64),
-    /// The bytes and keys of the segment that ends at the last split key.
+    /// The number of bytes and keys in the segment that ends at the last split key.
     previous: (u64, u64),
     candidates: Vec<Bytes>,
 }

@@ -1,12 +1,12 @@
 //! Persistent region metadata, stored in the [`ColumnFamily::Meta`] column family.
 //!
-//! Keys are `region id u64 | kind u8`. Region ID 0 is reserved for store-wide records, which
+//! Keys are `region ID u64 | kind u8`. Region ID 0 is reserved for store-wide records, which
 //! `storage` manages. Values are `types::codec` records (length, CRC32C, version).
 //! docs/internals/formats.md specifies the format.
 //!
 //! A region's state and apply state are written in the same batch as the data that they describe,
-//! so they are always consistent with it. The Raft log (`raft_log`) is stored separately and has
-//! its own base index. On startup, the entries after the applied index are replayed.
+//! so they are always consistent with that data. The Raft log (`raft_log`) is stored separately and
+//! has its own base index. On startup, the entries after the applied index are replayed.
 
 use engine::{ColumnFamily, Snapshot, WriteBatch};
 use raft::ConfState;
@@ -24,17 +24,18 @@ const REGION_STATE: u8 = 1;
 const APPLY_STATE: u8 = 2;
 const SAFE_POINT: u8 = 3;
 
-/// The initial log index of a new Raft group. It is above 0, so that a peer added later must start
-/// from a snapshot, which includes the membership. The value 5 matches the TinyKV course.
+/// The initial log index of a new Raft group. Because the index is above 0, a peer that is added
+/// later must start from a snapshot, and thereby learns the membership. The value 5 matches the
+/// TinyKV course.
 pub const FIRST_INDEX: u64 = 5;
 /// The initial term of a new Raft group. See [`FIRST_INDEX`].
 pub const FIRST_TERM: u64 = 5;
 
 /// The persistent state of a store's peer of a region.
 ///
-/// There is no state for installing a snapshot. During an installation the log starts after the
-/// applied index, and the snapshot file is kept until its data is durable in the engine
-/// (`store/open.rs`).
+/// There is no variant for a peer that is installing a snapshot. An unfinished installation is
+/// recognised by a log that starts after the applied index. The snapshot file is kept until its
+/// data is durable in the engine (`store/open.rs`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PeerState {
     /// The peer exists on this store.
@@ -95,7 +96,8 @@ pub fn put_apply_state(batch: &mut WriteBatch, region: RegionId, state: ApplySta
     batch.put(ColumnFamily::Meta, meta_key(region, APPLY_STATE), record(&payload));
 }
 
-/// Deletes a region's apply state in `batch`, which marks the region's data as removed.
+/// Deletes a region's apply state in `batch`. A missing apply state means that the region's data
+/// has been removed.
 pub fn delete_apply_state(batch: &mut WriteBatch, region: RegionId) {
     batch.delete(ColumnFamily::Meta, meta_key(region, APPLY_STATE));
 }
@@ -317,9 +319,9 @@ pub(crate) fn conf_of(region: &Region) -> ConfState {
 
 /// Returns the role of peer `id` in `conf`, or `None` if it is not a member.
 ///
-/// No role represents a peer that is only in the old voter set and does not become a learner. The
-/// leader therefore rejects a joint change that removes a voter. The voter must be demoted first
-/// and then removed as a learner.
+/// [`PeerRole`] cannot represent an outgoing voter that leaves the region instead of becoming a
+/// learner. The leader therefore rejects a joint change that removes a voter. The voter must be
+/// demoted first and then removed as a learner.
 pub(crate) fn role_of(conf: &ConfState, id: u64) -> Option<PeerRole> {
     let incoming = conf.voters.contains(&id);
     let outgoing = conf.voters_outgoing.contains(&id);
@@ -351,8 +353,8 @@ mod tests {
         assert_eq!(&meta_key(RegionId(0x0102), APPLY_STATE)[..], [0, 0, 0, 0, 0, 0, 1, 2, 2]);
         assert_eq!(&meta_key(RegionId(0x0102), SAFE_POINT)[..], [0, 0, 0, 0, 0, 0, 1, 2, 3]);
         let mut bytes = vec![2]; // tombstone
-        bytes.extend([0, 0, 0, 0, 0, 0, 0, 7]); // region id
-        bytes.extend([0, 0, 0, 1, b'a', 0, 0, 0, 2, b'b', b'c']); // bounds
+        bytes.extend([0, 0, 0, 0, 0, 0, 0, 7]); // region ID
+        bytes.extend([0, 0, 0, 1, b'a', 0, 0, 0, 2, b'b', b'c']); // start and end keys
         bytes.extend([0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1]); // epoch
         bytes.extend([0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 3, 1]); // one peer
         let state = RegionState { state: PeerState::Tombstone, region: region() };

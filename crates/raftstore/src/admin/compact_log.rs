@@ -13,12 +13,12 @@ use crate::{
     store::AfterSync,
 };
 
-/// Proposes a log compaction if the region's log has too many entries or bytes. Entries that
-/// slightly lagging followers need are retained.
+/// Proposes a log compaction if the region's log has too many entries or bytes. The compaction
+/// retains the entries that slightly lagging followers still need.
 ///
 /// A responsive follower that lags further is probably receiving a snapshot or has just installed
-/// one. Compaction would force another snapshot, so it is postponed until the log is as large as
-/// the region.
+/// one. Compacting now would force another snapshot, so compaction is postponed until the log is as
+/// large as the region.
 pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Peer) {
     let region = peer.region_id().0;
     let Some(bounds) = log.bounds(region) else { return };
@@ -45,7 +45,7 @@ pub(crate) fn propose_if_due(config: &StoreConfig, log: &RaftLog, peer: &mut Pee
     if bounds.base_index < index {
         let command = AdminCommand::CompactLog { index };
         let payload = Payload::Admin { epoch: peer.region.epoch, command };
-        // If Raft drops the proposal, the next check repeats it.
+        // If Raft drops the proposal, the next log GC check proposes it again.
         if peer.node.propose(payload.encode()).is_ok() {
             peer.proposed_admin.compact_index = index;
         }

@@ -19,13 +19,13 @@ use crate::{
 };
 
 impl Peer {
-    /// Proposes a conf change that gives each peer in `changes` its new role, or removes it if the
-    /// role is `None`.
+    /// Proposes a conf change that gives each peer in `changes` its new role. A role of `None`
+    /// removes the peer.
     ///
     /// A voter with no configuration and no log cannot help form a quorum, so a majority of such
-    /// voters would stall the group. A new voter therefore joins as a learner, and stays one until
-    /// it no longer needs a snapshot. A single change that asks for a new voter adds a learner, and
-    /// repeating the request promotes it.
+    /// voters would stall the group. A new voter therefore joins as a learner, and remains a
+    /// learner until it no longer needs a snapshot. A request to add a single new voter adds a
+    /// learner, and repeating the request promotes that learner.
     ///
     /// A learner is not promoted if it has not responded for `timeout` ticks or if `is_reachable`
     /// returns false for its store, because the quorum could then depend on a dead store. The tick
@@ -90,8 +90,8 @@ impl Peer {
         self.region.peers.iter().find(|peer| peer.id == member.id)
     }
 
-    /// Returns whether a peer can be a voter. It must not need a snapshot, and it must be either a
-    /// voter already or responsive.
+    /// Returns whether a peer can be a voter. The peer must not need a snapshot. A learner must
+    /// also be responsive.
     fn may_vote(
         &self,
         member: &Member,
@@ -110,8 +110,8 @@ impl Peer {
 }
 
 impl<M: StateMachine> Applier<M> {
-    /// Applies a conf change. A rejected change still has an effect, because Raft waits for every
-    /// conf change.
+    /// Applies a conf change. A rejected change still emits an [`Effect`], with a no-op change,
+    /// because Raft waits for the result of every conf change.
     pub(crate) fn apply_conf_change(
         &mut self,
         replica: &mut AppliedRegion,
@@ -120,7 +120,8 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Outcome<M::Response>> {
         let region_id = replica.region.id;
         let context = if change.context.is_empty() {
-            // An empty context marks the leader's automatic change to leave a joint configuration.
+            // The conf change that the leader proposes automatically to leave a joint configuration
+            // has an empty context.
             ConfChangeContext { epoch: replica.region.epoch, peers: Vec::new() }
         } else {
             ConfChangeContext::decode(&change.context)
@@ -139,7 +140,7 @@ impl<M: StateMachine> Applier<M> {
             Ok(next) => next,
             Err(reason) => return reject(Outcome::Rejected(reason), effects),
         };
-        // Save this store's peer, because the tombstone must record it if the change removes it.
+        // Save this store's peer. If the change removes the peer, the tombstone must still list it.
         let old_own = replica.region.peers.iter().find(|peer| peer.id == replica.peer_id).copied();
         replica.set_conf(conf, region.clone());
         if region.peers.iter().any(|peer| peer.id == replica.peer_id) {
@@ -147,8 +148,8 @@ impl<M: StateMachine> Applier<M> {
         } else if mutant!("tombstone_is_written_late") {
             replica.is_removed = true;
         } else {
-            // Write the tombstone in the same batch, so that a restart cannot revive the peer
-            // (tikv#1262).
+            // Write the tombstone in the same batch as the applied index, so that a restart cannot
+            // revive the peer (tikv#1262).
             replica.is_removed = true;
             let mut tombstone = Region::clone(&region);
             tombstone.peers.extend(old_own);

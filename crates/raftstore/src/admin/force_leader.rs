@@ -2,17 +2,17 @@
 //! request.
 //!
 //! The chosen peer applies its whole log, including entries that are not known to be committed,
-//! because some of them may have been acknowledged. It then restarts as the only member, with an
-//! epoch that no other replica can have reached. Surviving replicas learn from it that they were
-//! removed, and the scheduler adds new ones.
+//! because some of them may have been acknowledged. The peer then restarts as the only member, with
+//! an epoch that no other replica can have reached. It notifies any other surviving replicas that
+//! they were removed, and the scheduler adds new replicas.
 //!
 //! ```text
 //!  force_leader ── log sync ──► log tail, Task::ForceLeader ── engine sync ──► restart_as_sole_voter
 //! ```
 //!
-//! A crash may interrupt any step. Until the new region is durable, the store reopens the old one
-//! and the operator's tool repeats the request. All records use formats that every version can
-//! read.
+//! A crash may interrupt any step. If the recovered region state is not durable yet, the store
+//! restarts with the old state and the recovery tool repeats the request. All records use formats
+//! that every tinykv version can read.
 //!
 //! A range with no surviving replica gets an empty region instead (`create_empty`).
 
@@ -38,7 +38,7 @@ use crate::{
 /// The maximum bytes of log entries read at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// A stopped peer that waits for its log to be durable.
+/// A force leader recovery whose peer has been stopped and is waiting for the Raft log fsync.
 #[derive(Debug)]
 pub(crate) struct PendingForceLeader {
     ticket: Ticket,
@@ -73,7 +73,7 @@ impl<A> Store<A> {
                  as its only voter";
             return Ok(Err(peer.invalid(reason).into()));
         }
-        // A learner never campaigns, so it does not notice that its leader is lost.
+        // A learner never campaigns, so it can still report a leader that has failed.
         let has_leader = peer.node.role().leader != 0 && peer.member().role != PeerRole::Learner;
         if has_leader || !peer.lifecycle.is_active() {
             let reason = "cannot force leader: the peer has a leader, is installing a snapshot or is being \
@@ -81,8 +81,8 @@ impl<A> Store<A> {
             return Ok(Err(peer.busy(reason).into()));
         }
         sometimes!("store: force leader recovers a region without a quorum");
-        // Rewrite the hard state to obtain a ticket. Once that ticket is durable, so is the whole
-        // log.
+        // Rewrite the hard state only to obtain a log ticket. Once that ticket is durable, all
+        // earlier log writes are durable too.
         let mut batch = LogBatch::new();
         let first = || HardState { term: FIRST_TERM, ..HardState::default() }.encode();
         batch.put_state(region_id.0, self.cx.log.state(region_id.0).unwrap_or_else(first));
@@ -144,8 +144,8 @@ impl<A> Store<A> {
         region: Region,
         applied: ApplyState,
     ) -> Result<()> {
-        // The reserved range can be larger than the recovered one. No other region can have taken
-        // any part of it yet.
+        // The reserved range can be larger than the recovered region's range. Releasing all of it
+        // is safe, because no other region can have claimed any part of it yet.
         self.regions.release_unsynced_overlapping(&region.range);
         let bounds = self.cx.log.bounds(region.id.0);
         if bounds.is_none_or(|bounds| bounds.base_index < FIRST_INDEX) {
@@ -157,8 +157,8 @@ impl<A> Store<A> {
 }
 
 impl<M: StateMachine> Applier<M> {
-    /// Makes a peer the only member of its region, after it has applied its whole log. The new
-    /// range is the intersection of the current range and the range of `target`.
+    /// Makes a peer the only member of its region. The peer must have applied its whole log. The
+    /// new range is the intersection of the current range and the range of `target`.
     pub(crate) fn apply_force_leader(
         &mut self,
         peer_id: PeerId,
@@ -207,8 +207,8 @@ fn is_sole_voter(region: &Region, peer: PeerId) -> bool {
     matches!(region.peers[..], [only] if only.id == peer && only.role == PeerRole::Voter)
 }
 
-/// Returns a region's unapplied entries in chunks. A conf change that removes `own` is replaced by
-/// a no-op, because `own` is the last surviving peer.
+/// Returns a region's unapplied entries in chunks. A conf change that removes `survivor` is
+/// replaced by a no-op, because the region has no other peer left.
 fn log_tail(log: &RaftLog, region: RegionId, own: PeerId, applied: u64) -> Result<Vec<Vec<Entry>>> {
     let last = log.bounds(region.0).map_or(applied, |bounds| bounds.last_index);
     let (mut chunks, mut done) = (Vec::new(), applied);
@@ -229,7 +229,7 @@ fn log_tail(log: &RaftLog, region: RegionId, own: PeerId, applied: u64) -> Resul
     Ok(chunks)
 }
 
-/// Returns whether `entry` is a conf change that removes the peer `own`.
+/// Returns whether `entry` is a conf change that removes `peer_id`.
 fn removes(entry: &Entry, own: PeerId) -> bool {
     entry.kind == EntryKind::ConfChange
         && ConfChange::decode(&entry.data).is_ok_and(|change| {

@@ -6,8 +6,8 @@
 //!    the effect.
 //!
 //! To add a command, encode it in `command.rs` and dispatch its steps from `Store::dispatch`,
-//! `Applier::apply_normal` and `Store::post_apply`. Force leader bypasses Raft, so a local check
-//! replaces its propose step.
+//! `Applier::apply_normal` and `Store::post_apply`. The force leader command bypasses Raft, so it
+//! has a local check instead of a propose step.
 
 pub(crate) mod compact_log;
 mod conf_change;

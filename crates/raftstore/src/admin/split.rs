@@ -76,9 +76,9 @@ impl<M: StateMachine> Applier<M> {
         for region in &shared[1..] {
             let Some(own) = store.and_then(|store| region.peer_on(store)) else { continue };
             if let Some(found) = state::region_state(&*snapshot, region.id)? {
-                // Skip the child if a different region on this store has its ID. Also skip it if
-                // its peer was already destroyed here, because a recreated peer would have lost its
-                // votes and acknowledged entries.
+                // Skip the child if a different region on this store has the same ID. Also skip the
+                // child if its peer on this store was already destroyed, because a recreated peer
+                // would have lost its votes and acknowledged entries.
                 let is_taken = found.state == PeerState::Normal
                     && is_id_collision(&found.region, &region.range.start);
                 if is_taken || found.is_tombstone_for(own.id, own.store_id) {
@@ -106,16 +106,16 @@ impl<A> Store<A> {
         let is_known = |id: &RegionId| {
             let is_here = self.cx.peers.contains_key(id) || self.cx.log.bounds(id.0).is_some();
             // Treat an engine error as a used ID. The error will stop the store, and no split may
-            // proceed until then.
+            // proceed in the meantime.
             let found = snapshot.as_ref().map(|snapshot| state::region_state(&**snapshot, *id));
             is_here || !matches!(found, Ok(Ok(None)))
         };
         children.iter().map(|child| child.region_id).find(is_known)
     }
 
-    /// Creates the children of an applied split. `regions` starts with the parent, whose resolved
-    /// timestamp they inherit. If the parent leads, the children campaign and the store reports the
-    /// split.
+    /// Creates the children of an applied split. The first element of `regions` is the parent. The
+    /// children inherit the parent's resolved timestamp. If the parent's peer is the leader, the
+    /// children campaign and the store reports the split to the scheduler.
     pub(crate) fn post_apply_split(
         &mut self,
         regions: &[Arc<Region>],
@@ -178,11 +178,12 @@ impl<A> Store<A> {
         Ok(())
     }
 
-    /// Removes a peer that a message created for the child before the split was applied. Returns
-    /// false, and deletes the child's data, if `own` has already been removed from the child.
+    /// Removes any peer that a message created for the child before the split was applied. If
+    /// `local_peer` has already been removed from the child region, deletes the child's data and
+    /// returns false.
     fn clear_peer_for_child(&mut self, region: &Region, own: Member) -> Result<bool> {
-        // A snapshot may have created the child before the parent applied the split, and that peer
-        // may since have been removed.
+        // A snapshot may have created the child's peer before the parent applied the split, and
+        // that peer may since have been removed.
         let tombstone = state::region_state(&*self.cx.engine.snapshot()?, region.id)?
             .filter(|found| found.is_tombstone_for(own.id, own.store_id));
         let mut moved_away = tombstone.is_some();

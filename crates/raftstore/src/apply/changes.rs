@@ -52,9 +52,9 @@ impl<'a> Changes<'a> {
         &self.pending
     }
 
-    /// Raises the region's GC safe point, because the command removes versions that reads below
-    /// `safe_point` would need. The safe point never decreases. It is written in the same batch as
-    /// the removal, and split children and snapshots inherit it.
+    /// Raises the region's GC safe point. A command calls this when it removes versions that reads
+    /// below `safe_point` would need. The safe point never decreases, and is written in the same
+    /// batch as the removal. Split children and snapshots inherit the safe point.
     pub fn raise_safe_point(&mut self, safe_point: TimeStamp) {
         if *self.safe_point < safe_point {
             *self.safe_point = safe_point;
@@ -73,9 +73,9 @@ impl<'a> Changes<'a> {
 
     /// Adds the command's writes to the batch.
     ///
-    /// The engine cannot batch a range deletion. It runs immediately, after all earlier writes and
-    /// before the batch that marks the entry as applied. This is safe because a range deletion is
-    /// idempotent.
+    /// The engine cannot batch a range deletion. A range deletion therefore runs immediately, after
+    /// all earlier writes and before the batch that marks the entry as applied. This is safe
+    /// because a range deletion is idempotent.
     pub(crate) fn finish(mut self) -> Result<Written, engine::Error> {
         let pending = std::mem::take(&mut self.pending);
         if pending.iter().any(|change| matches!(change, Modify::DeleteRange { .. })) {

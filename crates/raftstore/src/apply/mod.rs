@@ -126,7 +126,7 @@ pub struct Applied<A> {
     pub peer_id: PeerId,
     /// The apply state after the task.
     pub state: ApplyState,
-    /// The results of the entries that may have a pending proposal, in log order.
+    /// The results of the applied entries, in log order. No-op entries have no result.
     pub results: Vec<EntryResult<A>>,
     /// The effects that the store must handle, in order.
     pub effects: Vec<Effect>,
@@ -147,7 +147,7 @@ impl<A> Applied<A> {
     }
 }
 
-/// The amount of data that commands have put. It is an upper bound on the region's growth.
+/// The amount of data written by puts. This is an upper bound on the region's growth.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Written {
     /// The size of the keys and values in bytes.
@@ -214,8 +214,8 @@ pub enum Effect {
     },
     /// The data of a destroyed peer has been deleted.
     Destroyed,
-    /// Force leader or empty region creation has made this store's peer the only member. The store
-    /// must now start the peer.
+    /// A [`Task::ForceLeader`] or [`Task::CreateEmpty`] has made this store's peer the region's
+    /// only member. The store must now start the peer.
     Recovered {
         /// The recovered region.
         region: Arc<Region>,
@@ -289,7 +289,7 @@ impl<M: StateMachine> Applier<M> {
         applied: ApplyState,
     ) -> Result<()> {
         let id = region.id;
-        // Prefer the safe point in memory, because the state of a new split child may not be in the
+        // Prefer the in-memory safe point, because the state of a new split child may not be in the
         // engine yet.
         let safe_point = match self.regions.get(&id).filter(|replica| replica.peer_id == peer_id) {
             Some(replica) => replica.safe_point,
@@ -448,8 +448,8 @@ impl<M: StateMachine> Applier<M> {
         let region_id = region.id;
         let replica = self.regions.remove(&region_id);
         let peer_id = replica.as_ref().map_or(PeerId(0), |replica| replica.peer_id);
-        // Prefer the applier's range. The store may not know of a recently applied split, which
-        // gave part of the old range to other regions.
+        // Prefer the applier's range to the ranges in the task. The store may not know yet that a
+        // recently applied split moved part of the old range to other regions.
         let own = replica.map(|replica| [replica.region.range.clone()]);
         let ranges = match &own {
             Some(own) => {
@@ -465,7 +465,7 @@ impl<M: StateMachine> Applier<M> {
             self.clear(range)?;
         }
         // Deleting the apply state marks the cleanup as complete, so that a restart does not repeat
-        // it.
+        // the cleanup.
         state::delete_apply_state(&mut self.batch, region_id);
         state::delete_safe_point(&mut self.batch, region_id);
         Ok(Applied::from_effect(region_id, peer_id, ApplyState::default(), Effect::Destroyed))

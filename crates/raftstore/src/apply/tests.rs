@@ -1,4 +1,5 @@
-//! Tests that a region's GC safe point is persisted, and that splits and snapshots carry it over.
+//! Tests that a region's GC safe point is persisted, and that split children and snapshots inherit
+//! it.
 
 use std::{
     path::Path,
@@ -47,7 +48,7 @@ fn region() -> Region {
     }
 }
 
-/// Creates an applier with one registered region, and returns it with its engine.
+/// Creates an applier with one registered region. Returns the applier and its engine.
 fn applier() -> (Applier<SafePointMachine>, MemoryEngine) {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::new();

@@ -20,7 +20,8 @@ pub(crate) struct Hibernation {
     state: State,
     /// The number of ticks since the last activity.
     idle_ticks: u32,
-    /// Whether the peer woke since the last shrink check.
+    /// Whether the peer has woken since the last shrink check. A shrink check decides whether to
+    /// free the buffers of a hibernated peer.
     has_woken: bool,
     is_shrink_scheduled: bool,
     /// The tick at which the peer hibernated, or at which the leader's store last confirmed the
@@ -66,8 +67,8 @@ impl Hibernation {
         }
     }
 
-    /// Hibernates the peer. Returns whether to free its buffers immediately, which is the case
-    /// unless it has woken recently.
+    /// Hibernates the peer. Returns true if its buffers should be freed immediately, or false if
+    /// the peer has woken recently.
     pub(crate) fn hibernate(&mut self, leader_store: StoreId, now: u64) -> bool {
         (self.state, self.confirmed_at) = (State::Hibernated(leader_store), now);
         !self.has_woken

@@ -13,8 +13,9 @@ pub(crate) enum Lifecycle {
     Installing { snapshot: Box<Descriptor>, was_initialized: bool },
     /// The peer is a member of its region and has the region's data.
     Active,
-    /// The peer applied its own removal. A leader stays until it steps down, so that followers
-    /// learn of the commit. `snapshot` is set if a snapshot installation is still in progress.
+    /// The peer has applied its own removal. A removed leader keeps running until it steps down, so
+    /// that the followers learn that the removal is committed. `snapshot` is set if a snapshot
+    /// installation is still in progress.
     Removed { snapshot: Option<Box<Descriptor>> },
 }
 

@@ -1,4 +1,4 @@
-//! One replica of a region: its Raft node and the requests that wait on it.
+//! One replica of a region: its Raft node and its pending requests.
 //!
 //! `propose.rs` and `read_queue.rs` admit requests, and `ready.rs` handles Raft's output. A peer
 //! knows nothing of the other peers on its store. It communicates only by pushing [`Output`]s.
@@ -76,8 +76,8 @@ pub(crate) struct Peer {
     pub(crate) leaderless_ticks: u32,
     /// The highest `conf_ver` seen in any Raft message to this peer.
     pub(crate) max_seen_conf_ver: u64,
-    /// The senders of received messages that are not members of `region`, kept so that the peer can
-    /// respond to them.
+    /// Peers that have sent this peer a message but are not members of `region`. They are recorded
+    /// so that responses can be routed to them.
     pub(crate) addresses: BTreeMap<PeerId, Member>,
     pub(crate) size: ApproximateSize,
     pub(crate) resolved: resolved::Progress,
@@ -193,7 +193,8 @@ impl Peer {
         RegionError::NotLeader { region: self.region_id(), leader }
     }
 
-    /// Fails all pending requests because the peer stops. The outcome of its proposals is unknown.
+    /// Fails all pending requests because the peer is stopping. Pending proposals fail with
+    /// `Undetermined`, because they may still commit.
     pub(crate) fn abort_requests<A>(&mut self, out: &mut Vec<Output<A>>) {
         let region = self.region_id();
         for token in std::mem::take(&mut self.proposals).into_values() {

@@ -76,7 +76,8 @@ impl Peer {
         if epoch == self.region.epoch { Ok(()) } else { Err(Rejection::StaleEpoch) }
     }
 
-    /// Registers `token` for the result of a proposal, or converts Raft's error.
+    /// Records `token` as pending until the proposal is applied. If Raft rejected the proposal,
+    /// returns the corresponding region error.
     pub(crate) fn track_proposal(
         &mut self,
         result: Result<(u64, u64), ProposeError>,
@@ -95,7 +96,8 @@ impl Peer {
             ProposeError::TooLarge { bytes, .. } => {
                 RegionError::RaftEntryTooLarge { region, size: bytes as u64 }.into()
             }
-            // The transfer ends soon, so the client should look up the leader and retry.
+            // The leader transfer will finish soon, so the client should look up the leader and
+            // retry.
             ProposeError::TransferInProgress => self.not_leader().into(),
             ProposeError::Busy { .. } => self.busy("too many uncommitted proposals").into(),
             ProposeError::ConfChangePending => {

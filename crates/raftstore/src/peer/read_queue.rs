@@ -70,8 +70,8 @@ impl Peer {
                 Ok(())
             }
             Err(ReadError::NoLeader) => Err(self.not_leader().into()),
-            // The leader was just elected. Defer the read instead of returning `ServerIsBusy`,
-            // which clients treat as overload and some do not retry.
+            // The leader was just elected. Defer the read instead of returning `ServerIsBusy`.
+            // Clients treat that error as overload, and some clients do not retry it.
             Err(ReadError::NotReady) if self.reads.deferred.len() < limits::EARLY_READS_MAX => {
                 self.reads.deferred.push(Read { token, version, term: 0 });
                 Ok(())
@@ -102,9 +102,9 @@ impl Peer {
         }
     }
 
-    /// Releases the reads whose read index has been applied. The driver must still validate each
-    /// read against the region state in its engine snapshot, because the applier may be ahead of
-    /// this peer.
+    /// Emits [`Output::Read`] for each read whose read index has been applied. The driver must
+    /// still validate each read against the region state in its engine snapshot, because the
+    /// applier may be ahead of this peer.
     pub(super) fn serve_reads<A>(&mut self, out: &mut Vec<Output<A>>) {
         if self.lifecycle.installing().is_some() {
             return;

@@ -24,17 +24,19 @@ pub(super) struct UnpersistedReady {
     number: u64,
     ticket: Ticket,
     messages: Vec<Message>,
-    /// A snapshot to install once the log reset to its index is durable.
+    /// The snapshot to install. The Ready resets the log to the snapshot's index, and the
+    /// installation starts once that reset is durable.
     snapshot: Option<Box<Descriptor>>,
 }
 
-/// A Ready whose log writes are in a batch that is not appended yet.
+/// A Ready whose log writes have been added to a batch, before that batch is appended to the log.
 #[derive(Debug)]
 pub(crate) struct Persisting {
     ready: UnpersistedReady,
-    /// The peers whose snapshots were not sent because of the concurrency limit.
+    /// The IDs of the peers to which a snapshot was not sent because of the concurrency limit.
     unsent: Vec<u64>,
-    /// Whether the Ready needs an fsync. If not, it counts as durable once all earlier Readies are.
+    /// Whether the Ready needs an fsync. If not, the Ready counts as durable as soon as all earlier
+    /// Readies are durable.
     pub(crate) must_sync: bool,
 }
 
@@ -128,7 +130,7 @@ impl Peer {
     }
 
     /// Completes the Readies that are durable up to `ticket`, and sends their messages. Returns
-    /// whether there were any.
+    /// whether any Ready was completed.
     pub(crate) fn synced<A>(&mut self, ticket: Ticket, out: &mut Vec<Output<A>>) -> bool {
         let mut any = false;
         while let Some(ready) = self.unpersisted.pop_front_if(|ready| ready.ticket <= ticket) {
@@ -152,7 +154,7 @@ impl Peer {
     }
 
     /// Responds to the proposals for the applied entries, and advances Raft's applied index. The
-    /// store must handle the effects first.
+    /// store must handle `applied.effects` before calling this.
     pub(crate) fn on_applied<A>(&mut self, applied: Applied<A>, out: &mut Vec<Output<A>>) {
         let Applied { state, results, .. } = applied;
         self.applied = state;
@@ -163,8 +165,8 @@ impl Peer {
             self.respond(entry_result, out);
         }
         // Any remaining proposal up to this index was either overwritten by another entry or
-        // covered by a snapshot. An overwritten proposal definitely failed. With a snapshot, the
-        // outcome is unknown.
+        // covered by a snapshot. An overwritten proposal has definitely failed. The outcome of a
+        // proposal covered by a snapshot is unknown.
         while let Some((index, term, token)) = self.pop_proposal(state.index) {
             let error = if self.node.log_term(index).is_some_and(|found| found != term) {
                 self.not_leader()
@@ -205,7 +207,8 @@ impl Peer {
     }
 
     fn send<A>(&self, message: Message, out: &mut Vec<Output<A>>) {
-        // Drop messages to an unknown peer. Its next message will provide its address.
+        // Drop a message to a peer whose store is unknown. The next message from that peer will
+        // identify its store.
         let Some(to) = self.find(message.to) else { return };
         let body = match message.body {
             MessageBody::ReadIndex { .. } if self.reads.max_ts() != TimeStamp::ZERO => {
@@ -227,8 +230,8 @@ impl Peer {
     }
 }
 
-/// Returns whether a Raft message can be the first one that a new peer receives. An append with
-/// entries cannot, because a leader sends entries only after a response.
+/// Returns whether a Raft message can be the first message that a new peer receives. An append with
+/// entries cannot be first, because a leader sends entries only to a peer that has responded.
 pub(crate) fn may_create_peer(body: &MessageBody) -> bool {
     match body {
         MessageBody::Append { entries, .. } => entries.is_empty(),

@@ -1,5 +1,5 @@
 //! Tracks a peer's resolved timestamp. The peer has applied every write that will ever commit at or
-//! below it.
+//! below that timestamp.
 
 use types::{TimeStamp, marks::mutant};
 
@@ -8,15 +8,16 @@ use types::{TimeStamp, marks::mutant};
 pub(crate) struct Progress {
     /// The resolved timestamp at the current applied index.
     ts: TimeStamp,
-    /// The pending update that takes effect next, as an index and a timestamp. It is kept apart
-    /// from `newest`, because a peer that always lags slightly would never reach the newest index.
+    /// The pending update that takes effect next, as a log index and a timestamp. Newer updates go
+    /// to `newest` and do not replace this one. If they did, a peer that always lags slightly would
+    /// never advance its resolved timestamp.
     next: Option<(u64, TimeStamp)>,
     newest: Option<(u64, TimeStamp)>,
 }
 
 impl Progress {
-    /// Creates the state of a split child. The parent's resolved timestamp is valid for any part of
-    /// its range.
+    /// Creates the progress of a split child from the parent's resolved timestamp, which is valid
+    /// for any part of the parent's range.
     pub(crate) fn inherit(ts: TimeStamp) -> Progress {
         Progress { ts, ..Progress::default() }
     }

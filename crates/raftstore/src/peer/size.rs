@@ -7,11 +7,11 @@ use crate::{
     split_check::{SplitCheck, SplitCheckKind, SplitLimits},
 };
 
-/// A region is checked again once its writes reach the target split size or key count divided by
-/// this value.
+/// A region is due for another split check once the data written since the last check reaches
+/// `1 / GROWTH_DIVISOR` of the target split size or key count.
 const GROWTH_DIVISOR: u64 = 8;
 
-/// The result of a region's last split check, and the writes since.
+/// The result of a region's last split check, and the amount of data written since that check.
 #[derive(Debug, Default)]
 pub(crate) struct ApproximateSize {
     /// The size of keys and values in bytes, or 0 if unknown.
@@ -23,7 +23,7 @@ pub(crate) struct ApproximateSize {
     is_within_limits: bool,
     /// The kind of the split check in progress, if any.
     checking: Option<SplitCheckKind>,
-    /// Whether a request to split the region in half waits for a check.
+    /// Whether a request to split the region in half is waiting for its split check to start.
     pub(crate) wants_half: bool,
 }
 

@@ -1,4 +1,5 @@
-//! The leader's side of snapshots: when a peer generates one, and how long it keeps it.
+//! The leader's side of snapshots: when a peer generates a snapshot, and how long the snapshot
+//! stays cached.
 
 use raft::ProgressKind;
 
@@ -10,7 +11,7 @@ use crate::{events::Output, snapshot::Descriptor, state::ApplyState};
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotSender {
     is_generating: bool,
-    /// After a failure, the peer generates no snapshot before this tick.
+    /// The earliest tick at which snapshot generation may be retried after a failure.
     retry_at: u64,
     /// The tick at which a follower last needed the cached snapshot.
     used_at: u64,
@@ -28,7 +29,7 @@ impl Peer {
         let is_requested = self.node.storage().take_requested_index().is_some();
         let sender = &mut self.snapshot_sender;
         // A removed peer cannot generate a snapshot, because its region state is a tombstone. The
-        // next leader generates it.
+        // next leader will generate the snapshot instead.
         let starts = is_requested
             && !sender.is_generating
             && !self.lifecycle.is_removed()
@@ -37,7 +38,8 @@ impl Peer {
         starts
     }
 
-    /// Caches a generated snapshot, unless it is already stale. Returns whether Raft can send it.
+    /// Caches a generated snapshot, unless it is already stale. Returns whether Raft can send the
+    /// snapshot.
     pub(crate) fn finish_snapshot<A>(
         &mut self,
         generated: Option<Descriptor>,

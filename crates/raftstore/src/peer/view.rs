@@ -5,15 +5,17 @@
 //! *first* and check the lease *afterwards*. If the lease is still valid, no other leader can have
 //! acknowledged a write before the snapshot was taken.
 //!
-//! Besides expiry, a peer has no lease in these cases:
+//! Apart from expiry, a peer has no lease in these cases:
 //!
-//! - It is not the leader, or is transferring its leadership.
-//! - It has not applied an entry of its own term. It may lack writes that an earlier leader
-//!   acknowledged.
-//! - It has proposed a split that it has not applied. Another store may have applied the split, and
-//!   the child's leader may acknowledge writes to keys that still belong to the parent here.
-//! - Followers have requested read indexes in its term, and it has not applied all committed
-//!   entries. A follower may already have applied them and served them to a client.
+//! - The peer is not the leader, or is transferring its leadership.
+//! - The peer has not applied an entry of its own term, so it may lack writes that an earlier
+//!   leader acknowledged.
+//! - The peer has proposed a split but has not applied it yet. Another store may have applied the
+//!   split, and the child's leader may acknowledge writes to keys that still belong to the parent
+//!   on this store.
+//! - Followers have requested read indexes in the current term, and the peer has not applied all
+//!   committed entries. A follower may already have applied those entries and served them to a
+//!   client.
 
 use std::sync::Arc;
 
@@ -45,7 +47,7 @@ pub struct PeerView {
     /// installation, when the engine holds partial data.
     pub installs: Option<u32>,
     /// The resolved timestamp. The peer has applied every write that will ever commit at or below
-    /// it.
+    /// this timestamp.
     pub resolved_ts: TimeStamp,
 }
 
@@ -62,8 +64,8 @@ pub enum Lease {
     /// The peer has no lease, so reads need a ReadIndex.
     #[default]
     None,
-    /// A quorum will not vote for another peer for at least one election timeout, counted from the
-    /// start of this store tick.
+    /// The lease started at this store tick. A quorum will not vote for another peer for at least
+    /// one election timeout after the start of the tick.
     Since(u64),
     /// The peer is the only voter, so the lease lasts until the view changes.
     SoleVoter,

@@ -1,7 +1,7 @@
 //! The thread that applies committed entries.
 //!
-//! The poll thread applies small batches inline, but only while the apply thread has no outstanding
-//! work. This preserves the submission order.
+//! The poll thread applies small batches inline. To preserve the submission order, it does so only
+//! while the apply thread has no outstanding work.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
@@ -16,8 +16,8 @@ use crate::{
     store::Input,
 };
 
-/// The maximum number of entries and bytes that the poll thread applies inline. A small entry takes
-/// a few microseconds.
+/// The maximum number of entries and bytes that the poll thread applies inline. Applying a small
+/// entry takes a few microseconds.
 const INLINE_ENTRIES: usize = 64;
 const INLINE_BYTES: usize = 64 << 10;
 
@@ -33,7 +33,8 @@ pub(super) enum Work {
 }
 
 impl Work {
-    /// Returns the cost as a number of entries and bytes, or `None` if it is unbounded.
+    /// Returns the size of the work item as an entry count and a byte count, or `None` if the item
+    /// can take arbitrarily long.
     fn cost(&self) -> Option<(usize, usize)> {
         match self {
             Work::Task(Task::Entries { entries, .. }) => {

@@ -71,9 +71,9 @@ impl<A: Send + 'static, W: Waiter<A>> StoreHandle<A, W> {
         self.inbox.done(InboxItem::Done(Input::ReportAll));
     }
 
-    /// Starts transferring all leaders away before a shutdown, while the store keeps serving.
-    /// Stores in `stopping` are not used as targets. The store calls
-    /// [`Events::leaders_drained`](super::Events::leaders_drained) when it is done.
+    /// Starts transferring all leaders away before a shutdown, while the store keeps serving
+    /// requests. Stores in `stopping` are not used as targets. The store calls
+    /// [`Events::leaders_drained`](super::Events::leaders_drained) when the drain is complete.
     pub fn drain_leaders(&self, stopping: Vec<StoreId>) {
         self.inbox.done(InboxItem::Done(Input::DrainLeaders { stopping }));
     }

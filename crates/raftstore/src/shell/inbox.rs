@@ -55,8 +55,8 @@ struct Queue<A, W> {
     is_closed: bool,
 }
 
-/// The byte limits of the inbox. The first request and the first message are accepted regardless of
-/// their size.
+/// The byte limits of the inbox. A request of any size is accepted if no other request is queued,
+/// and the same applies to messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Capacity {
     request_bytes: usize,
@@ -160,8 +160,8 @@ impl<A, W> Inbox<A, W> {
         self.notify(queue);
     }
 
-    /// Moves all queued items to `into`, which must be empty. Waits up to `timeout` if there are
-    /// none.
+    /// Moves all queued items to `into`, which must be empty. If the inbox is empty, first waits up
+    /// to `timeout` for an item.
     pub(super) fn take(&self, into: &mut VecDeque<InboxItem<A, W>>, timeout: Duration) {
         let mut queue = self.queue();
         if queue.items.is_empty() && !queue.is_closed && !timeout.is_zero() {

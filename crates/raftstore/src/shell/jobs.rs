@@ -25,8 +25,8 @@ pub(super) enum Job {
     CheckSplit(SplitJob),
 }
 
-/// Returns the current key encoding. It is a callback because a cluster's key mode may be chosen
-/// after the store starts.
+/// A callback that returns the current key encoding. The encoding is not fixed at startup, because
+/// a cluster's key mode may be chosen after the store starts.
 pub type KeyEncodingFn = Arc<dyn Fn() -> KeyEncoding + Send + Sync>;
 
 /// The resources that background jobs use.
@@ -66,9 +66,9 @@ fn work<A>(job: Job, context: &JobContext) -> Result<Option<Input<A>>> {
         Job::GenerateSnapshot { region_id } => {
             let descriptor = match snapshots.generate(&**engine, region_id) {
                 Ok(descriptor) => descriptor,
-                // A failure to write the file, such as a full disk, is not fatal and the peer
-                // retries later. An engine failure is fatal. The engine keeps returning that error,
-                // so probe it to distinguish the two.
+                // A failure to write the file, for example on a full disk, is not fatal, and the
+                // peer retries later. An engine failure is fatal. A failed engine fails every later
+                // call too, so take an engine snapshot to tell the two cases apart.
                 Err(_) => engine.snapshot().map(|_| None)?,
             };
             Ok(Some(Input::SnapshotGenerated { region_id, descriptor }))

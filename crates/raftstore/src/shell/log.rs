@@ -31,11 +31,11 @@ pub struct LogSyncs {
     pub entries: Histogram<16>,
     /// The duration of each fsync, in microseconds.
     pub micros: Histogram<24>,
-    /// The total number of entries appended as of the last fsync.
+    /// The total number of entries that had been appended when the last fsync started.
     appended: u64,
 }
 
-/// The Raft log writer and the requests pending for it.
+/// The Raft log writer, and the pending fsync and maintenance requests.
 pub(super) struct LogWriter {
     log: RaftLog,
     writer: Mutex<RaftLogWriter>,
@@ -47,7 +47,7 @@ pub(super) struct LogWriter {
 
 impl std::fmt::Debug for LogWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LogWriter").field("asked", &self.requests).finish_non_exhaustive()
+        f.debug_struct("LogWriter").field("requests", &self.requests).finish_non_exhaustive()
     }
 }
 
@@ -82,8 +82,8 @@ impl LogWriter {
         self.request(|requests| requests.sync = true);
     }
 
-    /// Requests log maintenance, which runs until it is done or an fsync is requested. The log
-    /// thread then delivers [`InboxItem::LogIdle`].
+    /// Requests log maintenance. Maintenance runs until no work is left or an fsync is requested.
+    /// The log thread then delivers [`InboxItem::LogIdle`].
     pub(super) fn request_maintenance(&self) {
         self.request(|requests| requests.maintain = true);
     }

@@ -20,8 +20,8 @@ pub struct ManualDriver<A, W> {
 }
 
 impl<A: Send + 'static, W: Waiter<A>> ManualDriver<A, W> {
-    /// Creates a handle and its driver. The caller must keep `views` up to date. Request tokens
-    /// start after `last`.
+    /// Creates a handle and its driver. The caller must keep `views` up to date. The first request
+    /// gets the token after `last`.
     pub fn open(views: Arc<Views>, last: Token) -> (StoreHandle<A, W>, ManualDriver<A, W>) {
         let inbox = Arc::new(Inbox::new(Capacity::default()));
         let (syncs, applies) = (Arc::default(), Arc::default());

@@ -1,4 +1,4 @@
-//! The threads that drive a store, and its interfaces to the rest of the server.
+//! The threads that drive a store, and the store's interfaces to the rest of the server.
 //!
 //! ```text
 //!  callers ── StoreHandle ──► inbox ──► raft-poll: Store ──► Transport, Waiters, Views, Events
@@ -16,9 +16,9 @@
 //! | `raft-sync` | - | engine fsync requests |
 //! | `raft-jobs` | - | snapshot and split check jobs |
 //!
-//! A handoff to another thread costs about a third of an fsync. When the inbox is empty, the poll
-//! thread therefore fsyncs the log and applies entries inline. Under load it offloads both and
-//! keeps processing the inbox.
+//! A handoff to another thread takes about a third as long as an fsync. When the inbox is empty,
+//! the poll thread therefore fsyncs the log and applies entries inline. Under load, it offloads
+//! both tasks and keeps processing the inbox.
 //!
 //! The simulator runs without these threads, and drives the state machines through a
 //! [`ManualDriver`].
@@ -55,8 +55,8 @@ use crate::{RegionReport, store::Response};
 
 /// A callback for the result of a request.
 pub trait Waiter<A>: Send + 'static {
-    /// Stores the result and returns the waker to call. The driver can thus deliver many results
-    /// before it wakes any task.
+    /// Stores the result and returns the waker to call. Returning the waker lets the driver deliver
+    /// many results before it wakes any task.
     fn respond(self, result: Result<Response<A>, RegionError>) -> Option<Waker>;
 
     /// Signals that a read can proceed, because the engine has every write acknowledged before the
@@ -69,8 +69,8 @@ pub trait Waiter<A>: Send + 'static {
 /// block.
 pub trait Commits: std::fmt::Debug + Send + Sync {
     /// Registers a read of the encoded key range `range` at `ts`, so that commit timestamps chosen
-    /// from now on are higher. Returns false if an in-flight lock may still commit at or below
-    /// `ts`, in which case the store calls this again later.
+    /// from now on are above `ts`. Returns false if a transaction with an in-flight lock may still
+    /// commit at or below `ts`. The store then retries the check later.
     fn check_read_ts(&self, range: &KeyRange, ts: TimeStamp) -> bool;
 }
 
@@ -85,13 +85,13 @@ pub trait Events: std::fmt::Debug + Send + Sync {
         let _ = region_id;
     }
 
-    /// Fetches a region from the scheduler, because its peer has had no leader for a long time.
-    /// Pass the result to [`StoreHandle::region_fetched`]. The store repeats the call every few
-    /// seconds.
+    /// Fetches a region from the scheduler, because the local peer has had no leader for a long
+    /// time. The implementation must pass the result to [`StoreHandle::region_fetched`]. The store
+    /// repeats the call every few seconds.
     fn fetch_region(&self, region_id: RegionId);
 
-    /// Asks the scheduler for IDs for new regions that start at `keys`. The implementation must
-    /// then submit a [`RequestKind::Split`](crate::store::RequestKind).
+    /// Asks the scheduler to allocate IDs for the new regions that start at `keys`. The
+    /// implementation must then submit a [`RequestKind::Split`](crate::store::RequestKind).
     fn ask_split(&self, region: Region, keys: Vec<Bytes>);
 
     /// Reports that a region led by this store has split into `regions`, which are in key order.
@@ -104,8 +104,9 @@ pub trait Events: std::fmt::Debug + Send + Sync {
         let _ = since;
     }
 
-    /// Called when [`StoreHandle::drain_leaders`] has finished. `transferred` regions now have a
-    /// leader on another store, and `remaining` regions could not be transferred.
+    /// Called when [`StoreHandle::drain_leaders`] has finished. `transferred` is the number of
+    /// regions that now have a leader on another store. `remaining` is the number of regions whose
+    /// leader transfer failed.
     fn leaders_drained(&self, transferred: usize, remaining: usize) {
         let _ = (transferred, remaining);
     }

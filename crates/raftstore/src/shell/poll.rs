@@ -33,11 +33,13 @@ use crate::{
 /// The maximum number of inbox items per loop iteration. Larger batches only add latency.
 const ITEMS_PER_ITERATION: usize = 4096;
 
-/// The maximum number of pending requests for an inline fsync. With more, it pays to wake the log
-/// thread, so that the poll thread can accept requests during the fsync.
+/// The maximum number of pending requests at which the poll thread still fsyncs inline. With more
+/// requests, it is faster to hand the fsync to the log thread, so that the poll thread can accept
+/// requests in the meantime.
 const INLINE_WAITERS: usize = 4;
 
-/// The maximum bytes for an inline fsync. A larger one would delay ticks and let leases expire.
+/// The maximum number of bytes that the poll thread fsyncs inline. A larger fsync would delay ticks
+/// and let leases expire.
 const INLINE_BYTES: usize = 256 << 10;
 
 /// The store and the resources that the poll thread uses to drive it.
@@ -76,9 +78,10 @@ pub(super) struct PollState<W> {
     wakers: Vec<Waker>,
     work: Vec<Work>,
     must_sync: bool,
-    /// The bytes received for the log since the last fsync.
+    /// The size of the requests and Raft entries received since the last fsync, in bytes.
     log_bytes: usize,
-    /// Follower reads that passed the timestamp check and must be released to the store.
+    /// The numbers of the follower reads that passed the timestamp check and have not been reported
+    /// to the store yet.
     cleared_reads: Vec<u64>,
 }
 
@@ -103,8 +106,8 @@ impl<W> PollState<W> {
 }
 
 impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
-    /// Performs the store's initial outputs, so that its views are published before startup
-    /// returns.
+    /// Performs the store's initial outputs, so that the peers' views are published before startup
+    /// completes.
     pub(super) fn start(&mut self) -> Result<()> {
         self.settle()
     }
@@ -239,8 +242,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
             Output::Install { peer_id, descriptor } => {
                 self.state.work.push(Work::Install { peer_id, descriptor });
             }
-            // A send error can be ignored, because the job threads outlive this one unless the
-            // store has failed.
+            // Send errors can be ignored, because the job threads outlive the poll thread unless
+            // the store has failed.
             Output::SyncEngine => drop(self.syncs.send(Job::SyncEngine)),
             Output::GenerateSnapshot { region_id } => {
                 drop(self.jobs.send(Job::GenerateSnapshot { region_id }));
@@ -310,8 +313,8 @@ impl<M: StateMachine, W: Waiter<M::Response>> Poll<M, W> {
         self.state.outbox.push(*message);
     }
 
-    /// Sends the buffered messages and wakes the completed requests. The views from this loop
-    /// iteration are already published.
+    /// Sends the buffered messages and wakes the tasks whose requests have completed. The views
+    /// from this loop iteration are already published.
     fn send(&mut self) {
         if !self.state.outbox.is_empty() {
             let next_outbox = Vec::with_capacity(self.state.outbox.len());

@@ -43,8 +43,8 @@ pub struct Options {
     pub tick: Duration,
     /// Returns the key encoding, which determines the valid split keys.
     pub key_encoding: KeyEncodingFn,
-    /// Returns the free disk space level. It is polled on every tick, and leaders reject writes
-    /// that need more space.
+    /// Returns the free disk space level. The store polls the level on every tick, and leaders
+    /// reject writes that require a higher level.
     pub disk_space: DiskSpaceFn,
 }
 
@@ -151,8 +151,8 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
             state: PollState::new(now, tick),
         };
 
-        // Do this before spawning any thread, so that a failed startup leaves no thread holding the
-        // store's files open.
+        // Perform the initial outputs before spawning any thread, so that a failed startup leaves
+        // no thread holding the store's files open.
         poll.start()?;
         let mut threads = Vec::new();
         let mut spawn = |name: &str, body: Box<dyn FnOnce() + Send>| {
@@ -196,8 +196,8 @@ impl<A: fmt::Debug + Send + 'static, W: Waiter<A>> StoreShell<A, W> {
     }
 }
 
-/// Wraps a thread body so that a panic stops the store. Otherwise, pending requests would wait
-/// forever.
+/// Wraps a thread body so that a panic stops the store. Without this, pending requests would wait
+/// forever after a panic.
 fn guarded<A: Send + 'static, W: Waiter<A>>(
     handle: &StoreHandle<A, W>,
     body: impl FnOnce() + Send + 'static,

@@ -8,13 +8,13 @@ const CATCH_UP_TICKS_MAX: u32 = 4;
 
 /// Schedules a store's ticks.
 ///
-/// Leases and election timeouts are counted in ticks, so late ticks are normally caught up. After a
-/// long pause only a few are delivered, because the messages from that period are still
-/// unprocessed.
+/// Leases and election timeouts are counted in ticks, so the ticker normally catches up by
+/// delivering every overdue tick. After a long pause it delivers only a few ticks, because the
+/// messages from that period are still unprocessed.
 ///
 /// A store that is persistently late does not catch up at all, so its logical clock slows down to
-/// its processing speed. Otherwise its followers would time out and campaign, which would add load
-/// and prolong the overload indefinitely.
+/// its processing speed. If such a store caught up, its followers would time out and campaign. The
+/// elections would add load and prolong the overload indefinitely.
 #[derive(Debug)]
 pub(super) struct Ticker {
     tick: Duration,

@@ -6,7 +6,8 @@ use types::{PeerId, RegionId};
 
 use crate::{message::StoreMessage, snapshot::Descriptor};
 
-/// Sends messages to other stores. It is lossy, and drops messages that it cannot queue or deliver.
+/// Sends messages to other stores. A transport is lossy: it drops messages that it cannot queue or
+/// deliver.
 pub trait Transport: fmt::Debug + Send + Sync {
     /// Sends each message to `message.to.store_id`, preserving the order per store. Never blocks.
     fn send(&self, messages: Vec<StoreMessage>);

@@ -1,9 +1,9 @@
 //! The published views of a store's peers, readable from any thread.
 //!
 //! A local read takes a [`ReadStamp`], then an engine snapshot, and then calls [`Views::check`] to
-//! see whether it may use that snapshot. Each view is stamped when it is published. A view
-//! published after the read stamp cannot validate the snapshot, because the entry that enabled its
-//! lease may have been applied after the snapshot was taken.
+//! see whether the snapshot may be used. Each view gets a stamp when it is published. A view that
+//! was published after the read stamp was taken cannot validate the snapshot, because the snapshot
+//! may lack the entry that enabled the view's lease.
 
 use std::{
     collections::BTreeMap,
@@ -33,7 +33,7 @@ const UNLIMITED: u64 = u64::MAX;
 /// The views of all initialized peers on a store. Only the poll thread updates them.
 pub struct Views {
     clock: Arc<dyn Clock>,
-    /// The lease duration, measured from the start of the lease's tick.
+    /// The lease duration, measured from the start of the tick in [`Lease::Since`].
     lease: Duration,
     stamp: AtomicU64,
     slots: RwLock<Slots>,
@@ -55,13 +55,14 @@ struct ViewEntry {
     stamp: AtomicU64,
     /// The lease expiry in nanoseconds on the monotonic clock, or 0 if there is no lease.
     until: AtomicU64,
-    /// The resolved timestamp of the data that was applied when this value was stored.
+    /// The peer's resolved timestamp. It is stored only after the entries that it covers are
+    /// applied.
     resolved_ts: AtomicU64,
 }
 
-/// Identifies one incarnation of a region's data on this store. A stale read fetches it before and
-/// after taking its engine snapshot. If it is unchanged, the engine snapshot contains no partially
-/// replaced data.
+/// Identifies one incarnation of a region's data on this store. A stale read fetches this value
+/// before and after taking its engine snapshot. If the two values are equal, the engine snapshot
+/// contains no partially replaced data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replica {
     peer_id: PeerId,
@@ -73,8 +74,8 @@ pub struct Replica {
 pub struct ReadStamp(u64);
 
 impl Views {
-    /// Creates an empty set of views. A lease lasts for `lease` from the start of its tick, as
-    /// measured by `clock`.
+    /// Creates an empty set of views. `lease` is the lease duration on `clock`, measured from the
+    /// start of the tick in [`Lease::Since`].
     pub fn new(clock: Arc<dyn Clock>, lease: Duration) -> Views {
         Views { clock, lease, stamp: AtomicU64::new(0), slots: RwLock::default() }
     }
@@ -108,8 +109,9 @@ impl Views {
             .collect()
     }
 
-    /// Returns the regions that `region` has split into since epoch version `version`. These are
-    /// the region itself and one right-hand neighbour per split, as far as they are on this store.
+    /// Returns the regions that `region` has split into since epoch version `version`. The result
+    /// is the region itself and one right-hand neighbour per split. It ends early if a neighbour is
+    /// not on this store.
     pub fn regions_since(&self, region: &Arc<Region>, version: u64) -> Vec<Region> {
         let slots = self.read();
         let mut regions = vec![Region::clone(region)];
@@ -122,8 +124,9 @@ impl Views {
         regions
     }
 
-    /// Calls `inspect` with a region's view, and with whether the lease allows reading an engine
-    /// snapshot taken after `read_stamp`. Returns `None` if the region has no view.
+    /// Calls `inspect` with a region's view and a flag. The flag is true if the lease allows
+    /// reading from an engine snapshot taken after `read_stamp`. Returns `None` if the region has
+    /// no view.
     pub fn check<T>(
         &self,
         region: RegionId,
@@ -141,9 +144,9 @@ impl Views {
         })
     }
 
-    /// Returns the term in which the region's peer leads, if it had applied an entry of that term
-    /// before `read_stamp`. An engine snapshot taken after the stamp then contains all entries of
-    /// earlier terms.
+    /// Returns the term in which the region's peer is the leader, provided that the peer had
+    /// applied an entry of that term before `read_stamp` was taken. An engine snapshot taken after
+    /// the stamp then contains all entries of earlier terms.
     pub fn leader_term(&self, region: RegionId, read_stamp: ReadStamp) -> Option<u64> {
         let extract =
             |entry: &ViewEntry| entry.view.leader_term.filter(|_| entry.is_older(read_stamp));
@@ -195,8 +198,8 @@ impl Views {
         let (mut moved, mut led) = (true, false);
         if let Some(slot) = self.read().by_id.get(&region.id) {
             let before = slot.load();
-            // Revoke the old view's lease. A reader that still holds the old view checks its lease
-            // last.
+            // Revoke the old view's lease. A reader may still hold the old view, but it checks the
+            // lease after taking its engine snapshot.
             before.until.store(0, Ordering::Release);
             moved = before.view.region.range.start != region.range.start;
             led = before.view.is_leader();
@@ -213,8 +216,8 @@ impl Views {
         led && !entry.view.is_leader()
     }
 
-    /// Updates a region's lease. A lease that starts after a gap is valid only for engine snapshots
-    /// taken from now on.
+    /// Updates a region's lease. If the region had no lease, the new lease is valid only for engine
+    /// snapshots taken from now on.
     pub fn renew(&self, region: RegionId, lease: Lease, ticks: &TickTimes) {
         let until = self.until(lease, ticks);
         self.with(region, |entry| {
@@ -226,13 +229,13 @@ impl Views {
         });
     }
 
-    /// Allocates a new stamp. A reader that observes it also sees all previously applied entries in
-    /// its engine snapshot.
+    /// Allocates a new stamp. A reader that observes the new stamp also sees all previously applied
+    /// entries in its engine snapshot.
     fn next_stamp(&self) -> u64 {
         self.stamp.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    /// Removes a region's view, and revokes the lease for readers that still hold it.
+    /// Removes a region's view, and revokes its lease in case a reader still holds the view.
     pub fn remove(&self, region: RegionId) {
         let mut slots = self.write();
         if let Some(slot) = slots.by_id.remove(&region) {

@@ -5,7 +5,7 @@ use types::{RegionEpoch, RegionId, StoreId};
 
 use crate::store::{Request, RequestKind, Token};
 
-/// Skips the store ID check, which the caller has already performed.
+/// The store ID that disables the store ID check. The caller has already performed that check.
 const ANY_STORE: StoreId = StoreId(0);
 
 /// A queued request that has no token yet.

@@ -20,8 +20,9 @@ use types::{Bytes, codec::DecodeError};
 use super::{Descriptor, Snapshots, corrupt, io as io_error};
 use crate::error::Result;
 
-/// The bytes written between fsyncs of an incoming file. Other fsyncs, especially those of the Raft
-/// log, have to wait for writes already issued to the disk, so this bounds their delay.
+/// The number of bytes written between fsyncs of an incoming file. Other fsyncs, especially those
+/// of the Raft log, have to wait for writes already issued to the disk. Frequent fsyncs keep that
+/// wait short.
 const SYNC_BYTES: u64 = 8 << 20;
 
 /// The file extension of incomplete snapshot files.
@@ -33,8 +34,8 @@ impl Snapshots {
         &self.dir
     }
 
-    /// Opens a generated snapshot file for sending. It stays readable even if it is deleted during
-    /// the transfer.
+    /// Opens a generated snapshot file for sending. The file stays readable even if it is deleted
+    /// during the transfer.
     ///
     /// # Errors
     /// Returns an error if the file does not exist or cannot be opened.

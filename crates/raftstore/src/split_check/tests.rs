@@ -61,7 +61,8 @@ fn large_region_gets_multiple_split_keys() {
 
 #[test]
 fn split_keys_are_strictly_inside_range() {
-    // A single large pair cannot be split, even at the start key of the region.
+    // A region with a single large pair cannot be split, whether or not the pair's key is the
+    // region's start key.
     let engine = engine([(ColumnFamily::Default, b"k".to_vec(), 1000)]);
     for start in ["", "k"] {
         let range = KeyRange::new(start, "");

@@ -15,13 +15,14 @@ use crate::{
     peer::Peer,
 };
 
-/// The peers of a store and their environment. A component keeps its own state private and borrows
-/// this for each call.
+/// The peers of a store and their shared resources. Each component of the store keeps its own state
+/// private, and borrows the context for each call.
 pub(crate) struct Context<A> {
     pub(crate) config: StoreConfig,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) log: RaftLog,
-    /// Boxed, because a peer takes more than a kilobyte and the map has spare slots.
+    /// The peers, by region ID. They are boxed because a peer takes more than a kilobyte and the
+    /// map has spare slots.
     pub(crate) peers: FxHashMap<RegionId, Box<Peer>>,
     /// Peers that may have a Ready.
     pub(super) dirty: Worklist,

@@ -1,9 +1,10 @@
-//! Transfers all leaders away from a store that is shutting down, while the store keeps serving.
+//! Transfers all leaders away from a store that is shutting down, while the store keeps serving
+//! requests.
 //!
 //! Each leader is transferred to any reachable voter, for many regions concurrently. If the
-//! leadership returns, the store retries a few times. The drain ends when no transferable leader is
-//! left and every pending write has a response. The outcome of those writes is known once the new
-//! leader's first entry is applied.
+//! leadership comes back to this store, the transfer is retried a few times. The drain ends when no
+//! transferable leader is left and every pending write has a response. The outcome of those writes
+//! is known once the new leader's first entry is applied.
 
 use std::collections::BTreeMap;
 
@@ -76,8 +77,8 @@ impl LeaderDrain {
         }
     }
 
-    /// Returns whether the region has attempts left and a responsive voter on a store that stays
-    /// up.
+    /// Returns whether the region has transfer attempts left and has a responsive voter on a store
+    /// that is not shutting down.
     fn can_transfer(&self, peer: &Peer, own: StoreId, timeout: u64) -> bool {
         let count = self.attempts.get(&peer.region_id()).map_or(0, |attempts| attempts.count);
         let is_responsive = |id: u64| {

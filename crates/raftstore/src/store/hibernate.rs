@@ -1,19 +1,20 @@
 //! Hibernation: an idle region costs no ticks and no messages.
 //!
-//! The leader decides when to hibernate. After [`StoreConfig::hibernate_ticks`](crate::StoreConfig)
-//! without traffic, or sooner if many regions are awake, a leader whose members are caught up sends
+//! The leader decides when to hibernate. It waits for
+//! [`StoreConfig::hibernate_ticks`](crate::StoreConfig) without traffic, or fewer ticks if many
+//! regions are awake. If all members are caught up, the leader then sends
 //! [`MessageBody::Hibernate`] and hibernates. The message gives each follower the leader's ID and
-//! the commit index. The follower applies its log and hibernates too, or else sends
-//! [`MessageBody::Wake`]. Any request or message wakes a peer.
+//! the commit index. The follower applies its log and hibernates too. A follower that cannot
+//! hibernate sends [`MessageBody::Wake`]. Any request or message wakes a peer.
 //!
 //! A hibernated leader sends no heartbeats, so stores that share a hibernated region ping each
-//! other. When a store stops pinging, the followers of its regions wake and hold elections. A
-//! follower also wakes periodically unless the leader's store has confirmed its term, because the
-//! leader may have been destroyed while its store is still up.
+//! other. When a store stops pinging, the followers of the regions that it leads wake and hold
+//! elections. A follower also wakes periodically unless the leader's store has confirmed its term,
+//! because the leader may have been destroyed while its store is still up.
 //!
 //! Safety does not depend on hibernation, because a hibernated peer merely receives no ticks. A
 //! leader gives up its lease before it hibernates, and contacts a quorum before its first read
-//! after waking. A follower may reject votes for longer than necessary.
+//! after waking. At worst, a hibernated follower rejects vote requests for longer than necessary.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -27,13 +28,13 @@ use crate::{
     peer::Peer,
 };
 
-/// The number of awake regions above which the idle timeout shrinks, down to a single tick. This
-/// bounds the total cost of idle regions regardless of their number. On a store with few regions,
-/// leaders stay awake longer and keep their leases.
+/// The number of awake regions above which the idle timeout shrinks, down to a single tick. The
+/// shorter timeout bounds the total cost of idle regions, however many there are. On a store with
+/// few regions, leaders stay awake longer and keep their leases.
 const AWAKE_THRESHOLD: u64 = 128;
 
-/// The number of ticks that a follower has to finish its work after its leader hibernates. After
-/// that, it wakes the leader.
+/// The number of ticks for which a follower may stay busy after its leader hibernates. A follower
+/// that is still busy then wakes the leader.
 const PENDING_TICKS_MAX: u32 = 4;
 
 /// The interval between shrink checks, in ticks. A peer that stayed hibernated for a whole interval
@@ -86,8 +87,8 @@ impl Hibernator {
         *self.by_leader.entry(leader).or_default() += 1;
         for store in others {
             *self.partners.entry(store).or_default() += 1;
-            // The other store hibernates the region at the same time and has not pinged yet, so
-            // restart its timeout.
+            // The other store is only now hibernating the region and has not sent a ping yet, so
+            // restart the timeout for that store.
             self.last_contact.insert(store, now);
         }
     }
@@ -97,7 +98,8 @@ impl Hibernator {
         others.for_each(|store| decrement(&mut self.partners, store));
     }
 
-    /// Wakes a peer for a request, or for a message that is not from its leader.
+    /// Wakes a peer. A follower also wakes its leader. Called for a request, or for a message that
+    /// is not from the peer's leader.
     pub(crate) fn wake<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
         let Some(peer) = cx.peers.get(&region_id) else { return };
         // Wake the leader too, so that the follower gets a heartbeat before its election timeout.
@@ -110,8 +112,8 @@ impl Hibernator {
         self.wake_quietly(cx, region_id);
     }
 
-    /// Wakes a peer without notifying its leader, for a message that shows that the leader is
-    /// awake.
+    /// Wakes a peer without notifying its leader. Called for a message from the leader, which is
+    /// therefore already awake.
     pub(super) fn wake_quietly<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
         let Some(peer) = cx.peers.get_mut(&region_id) else { return };
         if let Some(leader) = peer.hibernation.wake() {
@@ -196,8 +198,8 @@ impl Hibernator {
         self.try_hibernate(cx, region_id);
     }
 
-    /// Hibernates a follower whose leader has hibernated, if it has no pending work. If it stays
-    /// busy for too long, wakes the leader instead.
+    /// Hibernates a follower whose leader has hibernated, once the follower has no pending work. If
+    /// the follower stays busy for too long, wakes the leader instead.
     pub(super) fn try_hibernate<A>(&mut self, cx: &mut Context<A>, region_id: RegionId) {
         let Some(peer) = cx.peers.get(&region_id) else { return };
         if peer.is_quiescent() {
@@ -207,8 +209,8 @@ impl Hibernator {
         }
     }
 
-    /// Pings the stores that share a hibernated region, and wakes the followers whose leader's
-    /// store is unreachable.
+    /// Pings the stores that share a hibernated region with this store. Wakes every follower whose
+    /// leader is on an unreachable store.
     pub(super) fn tick<A>(&mut self, cx: &mut Context<A>, regions: &RegionMap) {
         let now = cx.ticks;
         if now.is_multiple_of(cx.config.ping_ticks.max(1)) {
@@ -269,8 +271,8 @@ pub(super) fn idle_timeout(config: &StoreConfig, awake: usize) -> u32 {
     let (max_ticks, awake) =
         (u64::from(config.hibernate_ticks), (awake as u64).max(AWAKE_THRESHOLD));
     let timeout = max_ticks * AWAKE_THRESHOLD.pow(2) / awake.pow(2);
-    // Staying awake only until the next heartbeat would just add a heartbeat exchange, so hibernate
-    // after one tick instead.
+    // If the timeout is at most one heartbeat interval, staying awake would only add a heartbeat
+    // exchange. Hibernate after one tick instead.
     let outlasts_heartbeat = u64::from(config.core.heartbeat_ticks) < timeout;
     u32::try_from(if outlasts_heartbeat { timeout } else { max_ticks.min(1) }).unwrap_or(u32::MAX)
 }
@@ -302,8 +304,9 @@ fn is_caught_up(peer: &Peer, notice: HibernateNotice) -> bool {
         && (peer.node.term(), peer.node.last_index()) == (notice.term, notice.index)
 }
 
-/// Returns the heartbeat that a hibernation notice implies, if the follower is not in sync with its
-/// leader. A leader on a busy store may hibernate again before it sends a real heartbeat.
+/// Returns a Raft heartbeat synthesized from a hibernation notice, if the follower's term, leader
+/// or last index does not match the notice. This is needed because a leader on a busy store may
+/// hibernate again before it sends a real heartbeat.
 pub(super) fn missed_heartbeat<A>(
     cx: &Context<A>,
     store_id: StoreId,

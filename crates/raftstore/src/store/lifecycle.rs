@@ -66,8 +66,8 @@ impl<A> Store<A> {
         let Some(peer) = self.stop_peer(region_id) else { return };
         let (own, is_initialized) = (peer.member(), peer.lifecycle.is_initialized());
         if let Some(snapshot) = peer.lifecycle.installing() {
-            // The applier may be installing the snapshot. It may also still apply an earlier split,
-            // which creates regions in the peer's old range.
+            // The applier may be installing the snapshot. The applier may also still have an
+            // earlier split to apply, and that split creates regions in the peer's old range.
             let old_range = is_initialized.then(|| peer.region.range.clone());
             self.remove_data(with_own(snapshot.region.clone(), own), snapshot.applied, old_range);
         } else if is_initialized {
@@ -90,8 +90,8 @@ impl<A> Store<A> {
         Some(peer)
     }
 
-    /// Replaces a region's data with a tombstone. Its range and `old_range` stay reserved until
-    /// that is durable.
+    /// Deletes a region's data and writes a tombstone. The region's range and `old_range` stay
+    /// reserved until the removal is durable.
     pub(crate) fn remove_data(
         &mut self,
         region: Region,

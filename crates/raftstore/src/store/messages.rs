@@ -1,13 +1,13 @@
 //! Routes messages from other stores, and creates or destroys peers as needed.
 //!
 //! When two peers disagree about membership, the one with the higher `conf_ver` wins. A store
-//! notifies a stale sender that it was removed. A peer destroys itself when it receives such a
-//! notice with a newer configuration.
+//! notifies a stale sender that the sender was removed. A peer destroys itself when it receives a
+//! removal notice with a newer configuration.
 //!
 //! A message for an unknown region creates an uninitialized peer. That peer accepts no entries
-//! until a snapshot arrives, but it does vote. Its vote is needed when a majority of a new region's
-//! members skipped the split by installing a snapshot of the parent. Its votes stay in the log, so
-//! that the region's next peer on this store honours them.
+//! until a snapshot arrives, but it does vote. The vote is needed when a majority of a new region's
+//! members skipped the split by installing a snapshot of the parent. The vote stays in the Raft
+//! log, so that the region's next peer on this store honours it.
 
 use std::sync::Arc;
 
@@ -63,7 +63,7 @@ impl<A> Store<A> {
             MessageBody::Wake => {
                 self.hibernator.wake(&mut self.cx, region_id);
                 // Check whether the sender is stale. A peer that was removed while hibernated sends
-                // nothing else until its next periodic wake-up.
+                // no other message until its next periodic wake-up.
                 self.on_check_stale_peer(&message)?;
             }
             MessageBody::ReadAt { message: raft, ts } => {
@@ -148,12 +148,13 @@ impl<A> Store<A> {
             (peer.hibernation.idle_ticks(), peer.hibernation.is_hibernated());
         let is_heartbeat =
             matches!(raft.body, RaftBody::Heartbeat { .. } | RaftBody::HeartbeatResponse { .. });
-        // A heartbeat response can arrive after the leader has hibernated, and must not wake it.
+        // A heartbeat response can arrive after the leader has hibernated, and must not wake the
+        // leader.
         let is_late = is_hibernated && matches!(raft.body, RaftBody::HeartbeatResponse { .. });
         let is_append_response = matches!(raft.body, RaftBody::AppendResponse { .. });
         let is_from_current_leader = is_from_leader(&raft.body) && peer.node.term() <= raft.term;
-        // A removed learner never forgets its last leader, so staleness is detected by the time
-        // since the last leader message.
+        // A removed learner keeps reporting its last known leader. Staleness is therefore detected
+        // from the time since the last message from a leader.
         if is_from_current_leader {
             peer.leaderless_ticks = 0;
         }
@@ -187,8 +188,8 @@ impl<A> Store<A> {
         Ok(())
     }
 
-    /// Creates an uninitialized peer for a region that is not on this store, if the message
-    /// warrants one. Returns whether a peer was created.
+    /// Creates an uninitialized peer for a region that is not on this store, unless the message
+    /// must not create one. Returns whether a peer was created.
     fn create_peer_for_message(&mut self, message: &StoreMessage) -> Result<bool> {
         let region_id = message.region_id;
         let MessageBody::Raft { message: Message { body, .. }, range } = &message.body else {
@@ -197,8 +198,8 @@ impl<A> Store<A> {
         let snapshot = self.cx.engine.snapshot()?;
         if let Some(found) = state::region_state(&*snapshot, region_id)? {
             if found.state != PeerState::Tombstone {
-                // A split has created the region in the engine, but the applier has not reported it
-                // yet.
+                // A split has created the region in the engine, but the applier has not reported
+                // the split yet.
                 self.keep_early_vote(message);
                 return Ok(false);
             }
@@ -241,8 +242,8 @@ impl<A> Store<A> {
         }
     }
 
-    /// Returns whether the peer `to` may install a snapshot, and reserves the snapshot's range if
-    /// so. The leader resends a rejected snapshot.
+    /// Returns whether the peer `to` may install a snapshot. If so, reserves the snapshot's range.
+    /// The leader resends a rejected snapshot.
     fn accepts_snapshot(&mut self, region_id: RegionId, data: &[u8], to: u64) -> bool {
         let Ok(Descriptor { region, .. }) = Descriptor::decode(data) else { return false };
         let limit = self.cx.config.snapshots_receiving_max;
@@ -253,9 +254,9 @@ impl<A> Store<A> {
     /// Handles a notice that the local peer was removed. `region` is the sender's newer state of
     /// the region.
     ///
-    /// A voter does not trust a notice from a learner, and asks the voters instead. The learner may
-    /// have learned of the change from a leader that removed itself. The other voters may then not
-    /// know of it yet, and may still need this peer's vote.
+    /// A voter does not trust a notice from a learner, and asks the other voters instead. The
+    /// learner may have learned of the change from a leader that removed itself. In that case the
+    /// other voters may not know of the change yet, and may still need this peer's vote.
     fn on_peer_removed(&mut self, from: PeerId, peer_id: PeerId, region: &Region) {
         let Some(peer) = self.cx.peers.get_mut(&region.id) else { return };
         let is_later = peer.region.epoch.conf_ver < region.epoch.conf_ver;
@@ -281,13 +282,13 @@ impl<A> Store<A> {
         self.destroy_removed(region);
     }
 
-    /// Handles the scheduler's state of a region whose local peer has no leader. Destroys the peer
-    /// if a newer configuration excludes it.
+    /// Handles a region fetched from the scheduler for a local peer that has no leader. Destroys
+    /// the peer if a newer configuration excludes it.
     ///
     /// Configurations are ordered by `conf_ver`. A leader reports a configuration only after
     /// applying it, so the removal is durable. An uninitialized peer has no configuration of its
-    /// own. It was a member at `max_seen_conf_ver`, so any later configuration without it proves
-    /// its removal.
+    /// own, but it was a member at `max_seen_conf_ver`. Any later configuration that excludes the
+    /// peer proves that it was removed.
     pub(super) fn on_region_fetched(&mut self, region: &Region) {
         let Some(peer) = self.cx.peers.get(&region.id) else { return };
         let known = peer.region.epoch.conf_ver.max(peer.max_seen_conf_ver);
@@ -305,9 +306,9 @@ impl<A> Store<A> {
     /// the removal.
     fn destroy_removed(&mut self, region: &Region) {
         let Some(peer) = self.cx.peers.get_mut(&region.id) else { return };
-        // Record the new `conf_ver` and the members on other stores in the tombstone, so that it
-        // can answer their stale checks. `destroy` adds the local peer. An uninitialized peer
-        // leaves no tombstone.
+        // Record the new `conf_ver` and the members on other stores in the tombstone, so that this
+        // store can still respond to stale checks. `destroy` adds the local peer to the tombstone.
+        // An uninitialized peer leaves no tombstone.
         if peer.lifecycle.is_initialized() {
             let store = self.cx.config.store_id;
             let elsewhere = region.peers.iter().filter(|member| member.store_id != store);
@@ -318,8 +319,8 @@ impl<A> Store<A> {
         self.destroy(region.id);
     }
 
-    /// Notifies the sender if it has been removed, according to the local peer or the region's
-    /// tombstone.
+    /// Sends a removal notice if the local peer or the region's tombstone shows that the sender has
+    /// been removed.
     fn on_check_stale_peer(&mut self, message: &StoreMessage) -> Result<()> {
         if self.cx.peers.contains_key(&message.region_id) {
             self.notify_if_removed(message);

@@ -1,13 +1,13 @@
 //! All peers of one store, as one state machine.
 //!
 //! [`Store::step`] takes one input. [`Store::handle_ready`] then handles the Readies of all peers
-//! and batches their log writes. The store never blocks. It emits a log fsync, an apply task or a
-//! snapshot job as an output, and receives the result as a later input. The applier is a separate
-//! state machine, so that it can apply entries while the store replicates later ones.
+//! and batches their log writes. The store never blocks. It requests a log fsync, an apply task or
+//! a snapshot job through an output, and receives the result as a later input. The applier is a
+//! separate state machine, so that entries can be applied while the store replicates later entries.
 //!
 //! The store itself routes inputs (`messages.rs`, `requests.rs`) and creates and destroys peers
-//! (`open.rs`, `lifecycle.rs`). Every other job belongs to a component with private state, which
-//! borrows the shared `Context`.
+//! (`open.rs`, `lifecycle.rs`). Every other job belongs to a component. Each component has private
+//! state and borrows the shared `Context`.
 
 mod context;
 mod drain;
@@ -59,7 +59,7 @@ pub(crate) enum AfterSync {
     FinishDestroy(RegionId),
     /// Delete the files of a region's received snapshots, up to this log position.
     DeleteSnapshot(RegionId, ApplyState),
-    /// Release a range that a split gave to a child.
+    /// Release the reservation on a split child's range.
     ReleaseRange(KeyRange),
     /// Start the peer of a recovered region.
     RestartAsSoleVoter(Region, ApplyState),
@@ -86,7 +86,7 @@ pub struct Store<A> {
     snapshots: snapshots::SnapshotScheduler,
     resolver: resolved::Resolver,
     follower_reads: reads::FollowerReads,
-    /// The leader drain, which is set once the store is shutting down.
+    /// The leader drain. It is `None` until the store starts shutting down.
     drain: Option<drain::LeaderDrain>,
 }
 
@@ -386,7 +386,7 @@ impl<A> Store<A> {
     ) -> Result<()> {
         let Some(peer) = self.cx.peers.get_mut(&region_id) else { return Ok(()) };
         // Broadcast the commit index immediately. Followers must apply a split promptly, because
-        // its children hold elections.
+        // the split's children need their votes to elect leaders.
         peer.node.broadcast_commit();
         if !matches!(effect, Effect::CompactLog { .. }) {
             peer.drop_snapshot(&mut self.cx.out);
@@ -451,8 +451,8 @@ impl<A> Store<A> {
                     }
                 }
                 AfterSync::FinishDestroy(region_id) => {
-                    // If the region has a peer again, it is a newer one that now owns the log (see
-                    // `create_child`).
+                    // If the region has a peer on this store again, that peer is newer and now owns
+                    // the log (see `create_child`).
                     if !self.cx.peers.contains_key(&region_id) {
                         batch.remove(region_id.0);
                     }

@@ -4,14 +4,14 @@
 //! the Raft log, and the log is replayed from the applied index. Recovery relies on three
 //! invariants:
 //!
-//! - There is no gap between a region's applied index and its log. The store fails to open if
-//!   entries are missing.
+//! - There is no gap between a region's applied index and its log, except during a snapshot
+//!   installation. The store fails to open if entries are missing.
 //! - If a region's log starts after the applied index, a snapshot was being installed and its file
 //!   still exists. This also holds if the engine only has the tombstone of an earlier peer.
-//! - A log without a region belongs to a split that the engine lost, and replaying the split
-//!   recreates the region. Such a log can start at the same position as a snapshot that was
-//!   received and rejected before the split. The key range distinguishes the two cases: if it
-//!   overlaps another local region, the log belongs to a split.
+//! - A log without a region state belongs to a split that was lost from the engine, and replaying
+//!   the split recreates the region. The store may also have the file of a snapshot that it
+//!   rejected before the split, at the same log position. The snapshot's key range distinguishes
+//!   the two cases: if the range overlaps another local region, the log belongs to a split.
 
 use std::sync::Arc;
 
@@ -58,8 +58,8 @@ impl<A> Store<A> {
         rng: runtime::Rng,
     ) -> Result<Store<A>> {
         // A killed process may have left engine writes that are not durable. The code below deletes
-        // logs and snapshot files based on the engine's contents, so those must survive the next
-        // crash.
+        // logs and snapshot files based on the engine's contents, so make those contents durable
+        // first.
         engine.sync()?;
         let (peers, dirty, awake) = Default::default();
         let mut store = Store {
@@ -110,8 +110,8 @@ impl<A> Store<A> {
     }
 
     /// Deletes data that belongs to no region. Such data can remain if a crash interrupts the
-    /// installation of a snapshot that shrinks a region, because the repeated installation covers
-    /// only the new range.
+    /// installation of a snapshot that shrinks a region. The resumed installation clears only the
+    /// new, smaller range.
     fn sweep(&mut self) {
         let ranges = self.regions.gaps();
         if !ranges.is_empty() {
@@ -135,8 +135,8 @@ impl<A> Store<A> {
             }
             let position = ApplyState { index: bounds.base_index, term: bounds.base_term };
             let own = |region: &Region| region.peer_on(self.cx.config.store_id).map(|peer| peer.id);
-            // The log may belong to a newer peer that has acknowledged a snapshot, which must then
-            // be installed.
+            // The log may belong to a newer peer that has acknowledged a snapshot. In that case the
+            // snapshot must be installed.
             if let Some(descriptor) = snapshots.find_received(region.id, position)?
                 && own(region) < own(&descriptor.region)
             {
@@ -165,7 +165,7 @@ impl<A> Store<A> {
     ) -> Result<()> {
         let (region_id, region) = (region.id, Arc::new(region));
         let Some(own) = region.peer_on(self.cx.config.store_id).copied() else {
-            // Only a tombstone can be written without this store's peer.
+            // Every region state except a tombstone must include this store's peer.
             return Err(Error::Raft {
                 region: region_id,
                 error: raft::Error::State("persisted region has no peer on this store"),
@@ -215,9 +215,9 @@ impl<A> Store<A> {
 
     /// Recovers regions that have a Raft log but no state in the engine.
     ///
-    /// Logs that start at `FIRST_INDEX` may come from a split. They are handled last, so that their
-    /// ranges can be checked against all other regions. Among them, lower IDs are older and come
-    /// first.
+    /// Logs that start at `FIRST_INDEX` may come from a split. Those logs are handled last, so that
+    /// their ranges can be checked against all other regions. They are handled in ID order, which
+    /// puts older regions first.
     fn open_orphans(&mut self, snapshots: &Snapshots) -> Result<()> {
         let is_at_first_index = |id: &u64| {
             self.cx.log.bounds(*id).is_some_and(|bounds| bounds.base_index == FIRST_INDEX)

@@ -1,8 +1,8 @@
-//! Holds follower reads at the leader, and validates reads against their engine snapshots.
+//! Delays follower reads at the leader, and validates reads against their engine snapshots.
 //!
 //! Async-commit and one-phase transactions choose a commit timestamp above every read that the
 //! leader knows of. A follower therefore sends its read timestamp with its ReadIndex request. The
-//! leader holds the request until the driver has raised `max_ts` and no commit at or below the
+//! leader queues the request until the driver has raised `max_ts` and no commit at or below the
 //! timestamp is in flight ([`Output::CheckReadTs`]). Only then does Raft get the request, so the
 //! read index covers those commits.
 
@@ -39,8 +39,8 @@ pub(super) struct FollowerReads {
 }
 
 impl FollowerReads {
-    /// Holds a follower's request to read at `ts`. Returns the message unchanged if the local peer
-    /// is not the leader.
+    /// Queues a follower's request to read at `ts` for a timestamp check. Returns the message
+    /// unchanged if the local peer is not the leader.
     pub(super) fn hold<A>(
         &mut self,
         cx: &Context<A>,
@@ -59,7 +59,7 @@ impl FollowerReads {
         None
     }
 
-    /// Emits a timestamp check for every held request, and drops expired requests.
+    /// Emits a timestamp check for every pending request, and drops expired requests.
     pub(super) fn poll<A>(&mut self, cx: &mut Context<A>) {
         // Drop requests older than an election timeout, because the follower has given up on them.
         let timeout = u64::from(cx.config.core.election_ticks);
@@ -71,7 +71,8 @@ impl FollowerReads {
         }
     }
 
-    /// Returns the request that the driver has cleared, if it is still held.
+    /// Removes and returns a request that has passed its timestamp check, if the request is still
+    /// pending.
     pub(super) fn release(&mut self, number: u64) -> Option<StoreMessage> {
         let at = self.held.iter().position(|held| held.number == number)?;
         self.held.remove(at).map(|held| held.message)
@@ -81,9 +82,9 @@ impl FollowerReads {
 /// Validates a read against an engine snapshot taken after [`Output::Read`], and returns the region
 /// in that snapshot.
 ///
-/// The read must not observe entries of a later term than `term`. The leader of that term may not
-/// have applied them yet, and until a follower requests a read index from it, it serves lease reads
-/// from its applied state. A later read could then return older data.
+/// The read must not observe entries of a later term than `term`. The leader of that later term may
+/// not have applied those entries yet. Until a follower requests a read index, that leader serves
+/// lease reads from its applied state, so a later read could return older data than this one.
 ///
 /// # Errors
 /// Returns `Err(Ok(_))` with a region error if the region was split, was removed or has applied

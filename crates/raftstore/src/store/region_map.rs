@@ -20,9 +20,10 @@ use crate::state::ApplyState;
 pub(crate) struct RegionMap {
     /// The ID and end key of each initialized region, by start key. These ranges never overlap.
     owned: BTreeMap<Bytes, (RegionId, Bytes)>,
-    /// Snapshots accepted in this loop iteration. Raft may still ignore them.
+    /// The ranges of the snapshots accepted in this loop iteration. Raft may still ignore these
+    /// snapshots.
     accepted: BTreeMap<RegionId, KeyRange>,
-    /// Snapshots that peers are installing.
+    /// The ranges of the snapshots that peers are installing.
     installing: BTreeMap<RegionId, KeyRange>,
     /// The ranges and the apply state of each peer whose destruction is not durable yet.
     destroying: BTreeMap<RegionId, (Vec<KeyRange>, ApplyState)>,
@@ -99,8 +100,9 @@ impl RegionMap {
         destroying.chain(&self.unsynced).any(|other| intersects(other, range))
     }
 
-    /// Reserves `range` for a received snapshot until the end of the loop iteration. Fails if the
-    /// range is taken, or if `limit` snapshots are already incoming.
+    /// Reserves `range` for a received snapshot until the end of the loop iteration. Returns false
+    /// if the range is already owned or reserved, or if the number of incoming snapshots has
+    /// reached `limit`.
     pub(crate) fn try_reserve_snapshot(
         &mut self,
         id: RegionId,

@@ -1,7 +1,7 @@
 //! Schedules the region heartbeats that leaders send to the scheduler.
 //!
-//! A leader reports once it has applied an entry of its term, after every change that affects
-//! placement, and periodically.
+//! A leader sends its first heartbeat once it has applied an entry of its term. It then sends a
+//! heartbeat periodically, and after every change that affects placement.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +18,8 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// Returns the regions led by this store. A region that has lost the leadership is included
-    /// until its next heartbeat is due.
+    /// Returns the regions led by this store. A region that this store no longer leads is still
+    /// included until its next heartbeat is due.
     pub(super) fn led_regions(&self) -> impl Iterator<Item = RegionId> {
         self.schedule.iter().map(|(_, id)| *id)
     }
@@ -34,7 +34,8 @@ impl Reporter {
         force: bool,
     ) {
         let Some(peer) = cx.peers.get_mut(&region_id) else { return };
-        // A leader's region may be stale until it has applied an entry of its own term.
+        // A leader's region metadata may be stale until the leader has applied an entry of its own
+        // term.
         if !peer.is_leader() || peer.applied.term != peer.node.term() {
             return;
         }

@@ -16,8 +16,8 @@ impl<A> Store<A> {
         let admission = if !store_id.is_none() && store_id != own {
             Err(RegionError::StoreNotMatch { request: store_id, actual: own }.into())
         } else if let Some(is_leader) = peer.map(|peer| peer.is_leader()) {
-            // Wake a follower only for reads that it must forward to the leader. It rejects other
-            // requests with `NotLeader` and stays hibernated.
+            // Wake a follower only for reads that it must forward to the leader. A follower rejects
+            // all other requests with `NotLeader` and stays hibernated.
             let should_wake = match request.kind {
                 RequestKind::Read { replica_read: true } | RequestKind::ReadAt { .. } => true,
                 _ => is_leader,
@@ -91,8 +91,8 @@ impl<A> Store<A> {
         })
     }
 
-    /// Returns the regions that a region has split into since epoch version `version`. These are
-    /// the region itself and one right-hand neighbour per split.
+    /// Returns the regions that a region has split into since epoch version `version`. The result
+    /// is the region itself and one right-hand neighbour per split.
     fn regions_since(&self, region_id: RegionId, version: u64) -> Vec<Region> {
         let Some(peer) = self.cx.peers.get(&region_id) else { return Vec::new() };
         let mut regions = vec![Region::clone(&peer.region)];

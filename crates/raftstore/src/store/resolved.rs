@@ -1,16 +1,18 @@
 //! Advances resolved timestamps, up to which any replica can serve stale reads.
 //!
 //! The store periodically emits [`Output::ScanLocks`]. The driver fetches a timestamp and then
-//! scans the locks, which show the transactions that may still commit at or below it. The result is
-//! valid for a region only if this store still leads it, because a later leader may have
-//! acknowledged other locks.
+//! scans the locks. The locks identify the transactions that may still commit at or below that
+//! timestamp. The result is valid for a region only if this store still leads the region, because a
+//! later leader may have acknowledged other locks.
 //!
 //! The store therefore asks the other members whether they have seen a later term, with one
-//! `CheckLeader` message per store. If a quorum has not, no later leader existed when the timestamp
-//! was fetched. Every commit at or below the timestamp is then at or before the commit index in the
-//! message, so the timestamp is valid on any replica that has applied that index.
+//! `CheckLeader` message per store. If a quorum has not seen a later term, no later leader existed
+//! when the timestamp was fetched. Every commit at or below the timestamp is then at or before the
+//! commit index in the message, so the timestamp is valid on any replica that has applied that
+//! index.
 //!
-//! The protocol wakes no peer and reads no clock. Hibernated regions take part less often.
+//! The protocol wakes no peer and reads no clock. Hibernated regions take part in fewer rounds than
+//! awake regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +25,8 @@ use crate::message::{MessageBody, ResolvedRegion};
 /// block a round.
 const TIMEOUT_TICKS: u64 = 2;
 
-/// Hibernated regions take part in only one of this many rounds, because they can outnumber awake
-/// regions tenfold.
+/// The interval, in rounds, at which hibernated regions are included. They are not included in
+/// every round, because they can outnumber awake regions tenfold.
 const HIBERNATED_EVERY: u64 = 5;
 
 /// Tracks the `CheckLeader` rounds started by this store and by other stores.
@@ -34,7 +36,7 @@ pub(super) struct Resolver {
     /// This store's round in progress.
     current_round: Option<Round>,
     /// The latest `CheckLeader` request from each other store, kept until that store reports the
-    /// result.
+    /// result of its round.
     claimed: BTreeMap<StoreId, (TimeStamp, Vec<ResolvedRegion>)>,
 }
 
@@ -73,8 +75,9 @@ impl Resolver {
         }
     }
 
-    /// Starts a round from the result of a lock scan that was requested at the tick `since`.
-    /// Regions in `locked` propose the timestamp given there, and all others propose `ts`.
+    /// Starts a round from the result of a lock scan that was requested at the tick `since`. The
+    /// proposed resolved timestamp of a region is its value in `locked`, or `ts` if the region is
+    /// not in `locked`.
     pub(super) fn on_locks_scanned<A>(
         &mut self,
         cx: &mut Context<A>,
@@ -113,8 +116,8 @@ impl Resolver {
         self.finish_round_if_complete(cx);
     }
 
-    /// Handles a `CheckLeader` request. Confirms each region whose local peer has not seen a later
-    /// term.
+    /// Handles a `CheckLeader` request. Confirms the leader of each region whose local peer has not
+    /// seen a later term.
     pub(super) fn on_check_leader<A>(
         &mut self,
         cx: &mut Context<A>,
@@ -221,8 +224,8 @@ fn record_resolved<A>(cx: &mut Context<A>, resolved: Vec<ResolvedRegion>) {
     }
 }
 
-/// Returns the regions that overlap the `locked` ranges, each with the lowest timestamp of those
-/// ranges.
+/// Returns the regions that overlap the `locked` ranges. Each region maps to the lowest timestamp
+/// among the ranges that overlap it.
 pub(super) fn locked_regions(
     map: &RegionMap,
     locked: &[(KeyRange, TimeStamp)],

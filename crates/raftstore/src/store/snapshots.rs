@@ -1,9 +1,9 @@
 //! Limits how many snapshots a store generates and sends at a time.
 //!
-//! Raft requests a snapshot when a follower needs compacted entries. The peer caches the result for
-//! as long as followers need it (`peer/snapshot_sender.rs`). The file of a received snapshot is
-//! deleted once its data is durable in the engine (`AfterSync::DeleteSnapshot`). A store deletes
-//! leftover files when it opens.
+//! Raft requests a snapshot when a follower needs compacted entries. The peer caches the generated
+//! snapshot for as long as followers need it (`peer/snapshot_sender.rs`). The file of a received
+//! snapshot is deleted once its data is durable in the engine (`AfterSync::DeleteSnapshot`). A
+//! store deletes leftover files when it opens.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -25,7 +25,8 @@ pub(super) struct SnapshotScheduler {
 }
 
 impl SnapshotScheduler {
-    /// Registers a send, unless the limit is reached or the recipient already has one in flight.
+    /// Registers an outgoing snapshot. Returns false if `max` snapshots are already in flight, or
+    /// if a snapshot is already in flight to this recipient.
     pub(super) fn may_send(&mut self, region: RegionId, to: PeerId, max: usize) -> bool {
         self.sending.len() < max && self.sending.insert((region, to))
     }

@@ -17,7 +17,7 @@ use crate::{
 /// The split checks of a store.
 #[derive(Debug, Default)]
 pub(super) struct SplitChecker {
-    /// Regions that join the queue at the next check interval.
+    /// Regions that may be too large. They are moved to `to_check` at the next check interval.
     grown: BTreeSet<RegionId>,
     /// Regions that are queued for a split check.
     to_check: BTreeSet<RegionId>,
@@ -26,7 +26,8 @@ pub(super) struct SplitChecker {
 }
 
 impl SplitChecker {
-    /// Marks a leader for the next check interval if its region may be too large.
+    /// Marks a region for a split check at the next interval, if `peer` is its leader and the
+    /// region may be too large.
     pub(super) fn mark_if_due(&mut self, config: &StoreConfig, peer: &Peer) {
         if peer.is_leader() && peer.size.is_due(&config.split) {
             self.grown.insert(peer.region_id());

@@ -11,8 +11,8 @@ const PUT: u8 = 0;
 const DELETE: u8 = 1;
 const DELETE_RANGE: u8 = 2;
 
-/// Applies puts, deletes and range deletions. The response is the first previous value found among
-/// the command's single-key writes.
+/// A state machine that applies puts, deletes and range deletions. Its response is the old value of
+/// the first put or deleted key that already existed, if any.
 #[derive(Debug)]
 pub struct KvMachine;
 

@@ -132,7 +132,7 @@ pub struct Cluster {
     pub slow_snapshots: BTreeSet<RegionId>,
     /// The snapshot messages that are currently delayed.
     pub late_snapshots: Vec<StoreMessage>,
-    /// The last heartbeat that each region sent to the scheduler.
+    /// The last heartbeat that the scheduler received for each region.
     pub reports: BTreeMap<RegionId, RegionReport>,
     /// The total number of region heartbeats.
     pub reported: u64,
@@ -149,9 +149,11 @@ pub struct Cluster {
     /// The result of each store's leader drain, as the numbers of transferred and remaining
     /// leaders.
     pub drained: BTreeMap<StoreId, (usize, usize)>,
-    /// The follower read timestamps that leaders have cleared, each with the leader's store.
+    /// The follower read timestamps that passed the leader's timestamp check, each with the
+    /// leader's store ID.
     pub read_at: Vec<(StoreId, TimeStamp)>,
-    /// Whether to simulate an in-flight commit that blocks all follower reads with a timestamp.
+    /// Whether to simulate an in-flight commit. If set, every follower read fails the leader's
+    /// timestamp check and keeps waiting.
     pub commit_in_flight: bool,
     /// The outcomes of completed requests.
     pub outcomes: BTreeMap<Token, Outcome>,
@@ -584,7 +586,8 @@ impl Cluster {
     }
 
     /// Runs the cluster until `done` returns true. Each round ticks every store, and then delivers
-    /// all messages and runs all background jobs.
+    /// all messages and runs all background jobs. `condition` describes the awaited state for the
+    /// panic message.
     ///
     /// # Panics
     /// Panics if `done` is still false after `max_ticks` rounds.

@@ -1,6 +1,6 @@
 //! The test cluster's simulated network and virtual time.
 //!
-//! A test can advance the cluster in two ways. [`Cluster::random_step`] and [`Cluster::until`]
+//! A test can advance the cluster in two ways. [`Cluster::random_step`] and [`Cluster::run_until`]
 //! ignore time and deliver messages in random order. [`Cluster::advance_millisecond`] uses virtual
 //! time, with message and disk delays derived from the seed.
 
@@ -122,7 +122,7 @@ impl Cluster {
         }
     }
 
-    /// Stops delaying snapshots. All delayed snapshots are delivered before any store handles its
+    /// Stops delaying snapshots. Every delayed snapshot is delivered before any store handles its
     /// Readies.
     pub fn end_slow_snapshots(&mut self) {
         self.slow_snapshots.clear();

@@ -50,7 +50,8 @@ fn drain_transfers_all_leaders_and_completes_writes() {
     let (_, region) = cluster.leader_of(b"a").unwrap();
     let token = cluster.put(one, &region, "b", "2");
     drain(&mut cluster, one, &[]);
-    // The limit of four ticks rules out an election timeout, which takes at least eight.
+    // An election timeout takes at least eight ticks. Finishing within four ticks shows that the
+    // leaders were transferred rather than re-elected.
     cluster.until(4, "the drain finishes", |cluster| cluster.drained.contains_key(&one));
     assert_eq!(cluster.drained[&one], (4, 0));
     assert!(

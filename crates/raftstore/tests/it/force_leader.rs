@@ -19,8 +19,8 @@ fn recovered_region(region: &Region, store: StoreId) -> Region {
     Region { epoch, peers: vec![own], ..region.clone() }
 }
 
-/// Sends force leader requests to the surviving store until it is the leader and only member of all
-/// its regions.
+/// Sends force leader requests to the surviving store until its peer is the leader and only member
+/// of each of its regions.
 fn recover(cluster: &mut Cluster) {
     cluster.until(400, "all regions are recovered", |cluster| {
         let regions: Vec<Region> = cluster.nodes[&SURVIVOR].store.regions().cloned().collect();
@@ -43,9 +43,9 @@ fn keys() -> Vec<String> {
     (0..40).map(|number| format!("k{number:02}")).collect()
 }
 
-/// Builds a cluster whose three-replica region has lost two replicas. The survivor has all entries
-/// in its log, but has not applied most of them. The unapplied entries include a split and a conf
-/// change.
+/// Builds a cluster whose three-replica region has lost two replicas. The surviving replica has all
+/// entries in its log, but has not applied most of them. The unapplied entries include a split and
+/// a conf change.
 fn lost_majority(seed: u64) -> Cluster {
     let mut cluster = Cluster::new(seed, 4, 3, config());
     let keys = keys();
@@ -125,7 +125,7 @@ fn force_leader_keeps_unapplied_entries_and_rereplicates() {
 fn crash_at_any_recovery_step_loses_nothing() {
     for steps in 0..24 {
         let mut cluster = lost_majority(100 + steps);
-        // Wait for the peer to notice that its leader is lost.
+        // Wait for the surviving peer to notice that it has no leader.
         ticks(&mut cluster, 60);
         let regions: Vec<Region> = cluster.nodes[&SURVIVOR].store.regions().cloned().collect();
         for region in &regions {

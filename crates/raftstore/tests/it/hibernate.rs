@@ -37,7 +37,7 @@ fn idle_region_hibernates_and_wakes_on_request() {
     let term = cluster.nodes[&leader].store.raft_status(region.id).unwrap().term;
     let before = cluster.sent;
     ticks(&mut cluster, 100);
-    // The only traffic is pings: six every two ticks among three stores.
+    // The only traffic is pings. Every two ticks, each of the three stores pings the other two.
     assert_eq!(cluster.sent - before, 300);
     must_put(&mut cluster, "b", "2");
     assert_eq!(must_get(&mut cluster, "a").as_deref(), Some("1"));
@@ -78,7 +78,7 @@ fn followers_wake_and_elect_when_leader_store_fails() {
         let (mut cluster, leader, region) = hibernated_cluster(seed, config());
         cluster.crash(leader);
         // The followers wake after the store timeout of 8 ticks. The election usually finishes
-        // within 8 more.
+        // within another 8 ticks.
         cluster.until(60, "a new leader is elected", |cluster| {
             cluster.leader_of(b"a").is_some_and(|(other, _)| other != leader)
         });
@@ -108,8 +108,8 @@ fn offline_follower_catches_up_after_hibernation() {
     converge(&mut cluster);
 }
 
-/// On a store with many awake regions, a leader hibernates again before it sends a heartbeat. A
-/// restarted follower must still find that leader.
+/// On a store with many awake regions, a woken leader hibernates again before it sends a heartbeat.
+/// A restarted follower must still discover that leader.
 #[test]
 fn restarted_store_finds_quickly_hibernating_leader() {
     let (mut cluster, leader, _) =
@@ -147,8 +147,8 @@ fn unreachable_learner_of_hibernated_region_is_not_promoted() {
     must_change_region(&mut cluster, "a", |_, _| change(PeerRole::Voter));
 }
 
-/// A hibernated leader counts no ticks, but another leader may be elected in the meantime. It must
-/// therefore have no lease when it wakes.
+/// A hibernated leader counts no ticks, and another leader may be elected in the meantime. The old
+/// leader must therefore have no lease when it wakes.
 #[test]
 fn woken_leader_confirms_leadership_before_reading() {
     for seed in 0..10 {

@@ -51,7 +51,7 @@ fn leader_rejects_split_with_known_region_id() {
 fn region_survives_split_that_reuses_its_id() {
     let mut cluster = Cluster::new(32, 4, 3, config());
     let second = two_regions(&mut cluster);
-    // Move the first region's leader to store 4, which does not know the second region's ID.
+    // Move the first region's leader to store 4. That store does not know the second region's ID.
     let fourth = StoreId(4);
     for _ in 0..2 {
         must_change_region(&mut cluster, "a", |_, _| RequestKind::ConfChange {

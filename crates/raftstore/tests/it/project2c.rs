@@ -1,8 +1,8 @@
 //! The tests of TinyKV course project 2C, ported in the same way as `project2b.rs`.
 //!
-//! The original tests read the log length from the engine, and these read it from the Raft log. A
-//! power loss can undo a log compaction until the next one, so a follower may temporarily exceed
-//! the limit. The tests use the course's bound, which is twice the limit on every store.
+//! The original tests read the log length from the engine. These tests read it from the Raft log. A
+//! power loss can undo a log compaction, so a follower's log may exceed the limit until the next
+//! compaction. Like the course, the tests allow up to twice the limit on every store.
 
 use crate::course::{Course, Settings, generic::GenericTest, log_bases};
 use types::{Cf, StoreId};

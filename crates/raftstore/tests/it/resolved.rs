@@ -1,5 +1,5 @@
-//! Resolved timestamp tests. The timestamp must reach every replica, never advance unsafely, and
-//! not wake hibernated regions.
+//! Resolved timestamp tests. The resolved timestamp must reach every replica and must never advance
+//! unsafely. Advancing it must not wake hibernated regions.
 
 use crate::common::{config, converge, must_change_region, must_put, ticks};
 use raftstore::{
@@ -15,8 +15,8 @@ fn resolved(cluster: &Cluster, region: RegionId) -> Vec<u64> {
     cluster.nodes.values().map(resolved_ts).collect()
 }
 
-/// Waits for the leader's next lock scan, completes it with `ts` and `locked`, and lets the round
-/// finish.
+/// Waits for the leader's next lock scan, completes the scan with `ts` and `locked`, and runs the
+/// cluster until the `CheckLeader` round has finished.
 fn resolve(cluster: &mut Cluster, leader: StoreId, ts: u64, locked: &[(KeyRange, TimeStamp)]) {
     cluster
         .until(30, "the store requests a lock scan", |cluster| cluster.resolve(leader, ts, locked));
@@ -76,8 +76,8 @@ fn split_children_inherit_resolved_ts() {
     }
 }
 
-/// An isolated leader may have been deposed without knowing it, and a new leader could commit at
-/// any timestamp.
+/// An isolated leader must not advance the resolved timestamp. It may have been deposed without
+/// knowing, and a new leader could commit at any timestamp.
 #[test]
 fn leader_without_quorum_does_not_advance_resolved_ts() {
     let mut cluster = Cluster::new(4, 3, 3, config());
@@ -148,7 +148,7 @@ fn hibernated_regions_advance_resolved_ts_without_waking() {
     });
     let (before, stores) = (cluster.sent, cluster.nodes.keys().copied().collect::<Vec<_>>());
     let mut ts = 0;
-    // Run ten rounds on each store. Two of them include hibernated regions.
+    // Run ten `CheckLeader` rounds on each store. Two of the rounds include hibernated regions.
     cluster.until(100, "100 ticks have passed", |cluster| {
         ts += 1;
         for store in &stores {
@@ -160,7 +160,7 @@ fn hibernated_regions_advance_resolved_ts_without_waking() {
     assert!(cluster.nodes.values().all(|node| node.resolved.len() == 51));
     assert!(cluster.nodes.values().all(|node| node.resolved.values().all(|ts| 45 < ts.0)));
     // Besides pings, each round costs at most three messages per pair of stores, regardless of the
-    // number of regions.
+    // number of regions. The bound is 2 rounds * 3 stores * 2 other stores * 3 messages.
     let rounds = 2 * 3 * 2 * 3;
     assert!(cluster.sent - before <= 300 + rounds, "{} messages", cluster.sent - before);
 }

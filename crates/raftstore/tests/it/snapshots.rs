@@ -95,8 +95,8 @@ const FIRST: StoreId = StoreId(1);
 const SECOND: StoreId = StoreId(2);
 
 /// Adds a learner on the second store, and splits the region while the learner's snapshot is
-/// delayed. If `both` is set, the child's snapshot is delayed too. Returns the cluster and the
-/// child region.
+/// delayed. If `delay_child` is set, the child's snapshot is delayed too. Returns the cluster and
+/// the child region.
 fn split_before_the_snapshot(seed: u64, both: bool) -> (Cluster, Region) {
     let mut cluster = Cluster::new(seed, 2, 1, config());
     must_put(&mut cluster, "a", "1");
@@ -143,7 +143,7 @@ fn split_does_not_recreate_removed_peer() {
     });
     cluster.until(200, "the child's peer is destroyed", |cluster| !peer_exists(cluster));
     // The peer's log is removed after the next engine fsync. Until then, the store rejects
-    // snapshots for its range.
+    // snapshots for the peer's range.
     cluster.until(200, "the child's log is removed", |cluster| {
         cluster.nodes[&SECOND].log.bounds(child.id.0).is_none()
     });
@@ -176,8 +176,9 @@ fn conf_change_older_than_snapshot_is_ignored() {
         region.peers.iter().filter(|peer| ![leader, StoreId(4)].contains(&peer.store_id));
     let (late, demoted) = (others.next().unwrap().store_id, *others.next().unwrap());
 
-    // Enter a joint configuration. Isolate one store after it commits the change but before it
-    // applies it, so that it misses the exit from the joint configuration.
+    // Enter a joint configuration. Isolate one store after it has committed the conf change but
+    // before it has applied the change. That store then misses the entry that leaves the joint
+    // configuration.
     cluster.stalled.insert(late);
     let changes = vec![(Some(PeerRole::Voter), added), (Some(PeerRole::Learner), demoted)];
     cluster.request(leader, &region, RequestKind::ConfChange { changes });

@@ -30,7 +30,8 @@ fn log_failure_is_reported_despite_pending_entries() {
     let node = cluster.nodes.get_mut(&id).unwrap();
     let synced = node.sync_log().unwrap();
     node.break_log();
-    // This commits the write, but its entry can no longer be read from the failed log.
+    // The fsync notification commits the write, but the write's entry can no longer be read from
+    // the failed log.
     node.store.step(Input::LogSynced(synced)).unwrap();
     let result = node.store.handle_ready();
     assert!(matches!(result, Err(raftstore::Error::Log(_))), "{result:?}");
@@ -391,8 +392,8 @@ fn invalid_admin_requests_are_rejected_permanently() {
             "{description}: {outcome:?}"
         );
     }
-    // Promoting a learner that has not caught up may succeed later, so it must not be rejected as
-    // invalid.
+    // A request to promote a learner that has not caught up may succeed later, so the request must
+    // not be rejected as invalid.
     must_change_region(&mut cluster, "m", |_, _| change(vec![(Some(PeerRole::Voter), new)]));
     let (leader, region) = cluster.leader_of(b"m").unwrap();
     let token = cluster.request(leader, &region, change(vec![(Some(PeerRole::Voter), new)]));
@@ -558,8 +559,8 @@ fn snapshot_waits_until_range_change_is_durable() {
     assert!(5 < base(&cluster), "the child should catch up by snapshot");
 }
 
-/// Shrinks a two-peer group to one peer, and crashes both stores at varying points. The group must
-/// elect a leader after the restart.
+/// Shrinks a two-peer group to one peer, and crashes both stores at varying points during the conf
+/// change. The group must elect a leader after the restart.
 #[test]
 fn last_remaining_peer_leads_after_power_loss() {
     for seed in 0..60 {
@@ -584,7 +585,7 @@ fn last_remaining_peer_leads_after_power_loss() {
 }
 
 /// A log with few but large entries must be compacted, even if an isolated follower still needs
-/// them.
+/// those entries.
 #[test]
 fn log_is_compacted_by_size() {
     let config = StoreConfig {
@@ -651,8 +652,8 @@ fn low_disk_space_rejects_non_urgent_writes() {
     let token = cluster.request(leader, &region, free);
     cluster.until(20, "the delete completes", |cluster| cluster.outcomes.contains_key(&token));
     assert!(matches!(cluster.outcomes[&token], Outcome::Written(_)));
-    // A term-bound write is accepted at low disk space only if it is urgent. A full disk rejects
-    // even urgent writes.
+    // The same rules apply to a write that is bound to a term. At low disk space, it is accepted
+    // only if it is urgent. A full disk rejects even urgent writes.
     let term = cluster.nodes[&leader].views[&region.id].leader_term.unwrap();
     let cases = [(DiskSpace::Low, true), (DiskSpace::Low, false), (DiskSpace::None, true)];
     for (space, is_urgent) in cases {
@@ -660,7 +661,7 @@ fn low_disk_space_rejects_non_urgent_writes() {
         let (key, command) = (types::Bytes::from_static(b"b"), command(&[]));
         let kind = RequestKind::Write {
             term: Some(term),
-            is_urgent: is_urgent,
+            is_urgent,
             first: key.clone(),
             last: key,
             command,
@@ -708,9 +709,12 @@ fn split_child_survives_destroyed_parent() {
     assert_eq!(cluster.pairs(slow.store_id, &child).len(), 1, "the child's data should be kept");
 }
 
-/// Replaces a peer that has a pending snapshot and an unapplied split that precedes the snapshot.
-/// The child's peer is replaced too. The store must not install the child's snapshot before it has
-/// applied the split.
+/// A store must not install a snapshot of a split child while the parent's split is still
+/// unapplied.
+///
+/// The test stalls one store's applier, so that a split and a later snapshot of the parent are both
+/// queued there. It then replaces that store's peers of the parent and of the child. The new child
+/// peer must wait for the split to be applied before it installs its own snapshot.
 #[test]
 fn readded_peer_waits_for_unapplied_split() {
     let mut cluster = Cluster::new(19, 3, 3, config());

@@ -135,7 +135,7 @@ impl Operation {
     }
 
     /// Restarts the operation's timeout. This is called while network faults are active, because a
-    /// partitioned or lossy group may make no progress until they end.
+    /// partitioned or lossy group may make no progress until the faults end.
     pub(crate) fn reset_timeout(&mut self, now: u64) {
         self.started_at = now;
     }

@@ -1,6 +1,6 @@
-//! The TinyKV course's `GenericTest`. Each client puts and scans keys in its own range, during
-//! network faults, conf changes and splits. No acknowledged write may be lost, duplicated or
-//! reordered.
+//! A randomized workload in which each client puts and scans keys in its own range, during network
+//! faults, conf changes and splits. No acknowledged write may be lost, duplicated or reordered.
+//! This is a port of the TinyKV course's `GenericTest`.
 
 use types::{Bytes, KeyRange, Modify};
 
@@ -13,8 +13,8 @@ use super::{
 /// The number of iterations per test, as in the course.
 const ITERATIONS: u32 = 3;
 
-/// The maximum pause between a client's operations in milliseconds, multiplied by the number of
-/// clients. This keeps the total load roughly independent of the client count.
+/// The maximum pause between a client's operations is this many milliseconds times the number of
+/// clients. Scaling the pause keeps the total load roughly independent of the client count.
 const PAUSE_PER_CLIENT: u64 = 15;
 
 /// The workload and faults of a test.
@@ -48,8 +48,8 @@ impl GenericTest {
         split: false,
     };
 
-    /// Runs the test for `COURSE_SEEDS` seeds, starting at `COURSE_FROM`. Both environment
-    /// variables default to 1.
+    /// Runs the test once per seed. The environment variable `COURSE_FROM` sets the first seed, and
+    /// `COURSE_SEEDS` sets the number of seeds. Both default to 1.
     pub(crate) fn run(self) {
         let number = |name: &str, default: u64| {
             std::env::var(name).map_or(default, |value| value.parse().unwrap())
@@ -114,8 +114,8 @@ impl Client {
         );
     }
 
-    /// Advances the client, and returns whether it is still busy. If `is_stopping` is set, the
-    /// client starts no new operation once it has completed a put.
+    /// Advances the client, and returns whether it is still busy. If `is_stopping` is set and the
+    /// client has completed at least one put, the client starts no new operation.
     fn step(&mut self, course: &mut Course, is_network_faulty: bool, is_stopping: bool) -> bool {
         let needs_put = self.puts == 0;
         let cluster = &mut course.cluster;
@@ -214,7 +214,7 @@ impl Run {
             }
             if self.test.split {
                 let first = self.course.region("");
-                assert!(!first.range.end.is_empty(), "region is not split");
+                assert!(!first.range.end.is_empty(), "the first region should have been split");
             }
         }
     }
@@ -237,7 +237,7 @@ impl Run {
             self.course.heal();
             self.advance(ELECTION, true);
         }
-        // Wait for the pending operations. Each one enforces its own timeout.
+        // Wait for the pending operations. Each operation enforces its own timeout.
         while self.advance(1, true) {}
         let changes = self.changer.take().map_or(0, |changer| changer.done);
         let (puts, scans) = self.clients.iter().fold((0, 0), |(puts, scans), client| {

@@ -7,20 +7,20 @@
 //!
 //! The harness differs from the course in these ways:
 //!
-//! - A new voter joins as a learner, because a majority of empty voters would stall the group. A
-//!   repeated request promotes it once it no longer needs a snapshot. The mock scheduler repeats
-//!   the request every 100 ms.
+//! - A new voter joins as a learner, because a majority of voters without data would stall the
+//!   group. A repeated request promotes the learner once it no longer needs a snapshot. The mock
+//!   scheduler repeats the request every 100 ms.
 //! - A restart simulates a power loss, so any write that was not fsynced may be lost.
 //! - Reads use ReadIndex instead of going through the log. Clients cannot observe the difference.
-//! - A client looks up the leader again and retries after 500 ms without a response. Its writes are
-//!   idempotent.
+//! - A client looks up the leader again and retries after 500 ms without a response. Retries are
+//!   safe because the client's writes are idempotent.
 //! - The 5 s timeout for a conf change starts when the network heals, because a partitioned
 //!   two-peer group cannot make progress. The course's 5 s timeout for client requests is likewise
 //!   suspended while network faults are active.
-//! - Messages take 3 to 15 ms and clients pause between operations, which keeps a debug build
+//! - Messages take 3 to 15 ms and clients pause between operations, so that even a debug build runs
 //!   faster than real time.
-//! - The final check requires a client's values to equal those that it wrote. The course only
-//!   requires each value to appear once.
+//! - The final check requires a client's stored values to equal exactly the values that the client
+//!   wrote. The course only requires each value to appear once.
 
 pub(crate) mod client;
 pub(crate) mod generic;
@@ -47,8 +47,8 @@ const ELECTION_TICKS: u32 = 10;
 pub(crate) const ELECTION: u64 = ELECTION_TICKS as u64 * TICK;
 /// One second in milliseconds.
 pub(crate) const SECOND: u64 = 1000;
-/// The range of message delays in milliseconds. It limits the traffic, so that a debug build
-/// simulates five seconds in less than one.
+/// The range of message delays in milliseconds. The delays limit the traffic, so that a debug build
+/// simulates five seconds in less than a second.
 const DELAYS: RangeInclusive<u64> = 3..=15;
 /// The time in milliseconds after which a wait fails the test.
 pub(crate) const WAIT_TIMEOUT: u64 = 5 * SECOND;
@@ -58,8 +58,8 @@ pub(crate) const WAIT_TIMEOUT: u64 = 5 * SECOND;
 pub(crate) struct Settings {
     /// The number of applied entries at which the log is compacted.
     pub(crate) log_gc_limit: Option<u64>,
-    /// The region size that triggers a split, and the offset at which the region is split, both in
-    /// bytes.
+    /// The region size that triggers a split, and the size of the left-hand region after the split.
+    /// Both are in bytes.
     pub(crate) split: Option<(usize, usize)>,
 }
 
@@ -122,8 +122,8 @@ impl Course {
         panic!("timed out waiting until {condition}\n{}", self.cluster.describe());
     }
 
-    /// Waits until the region containing `key` has a leader, and returns the leader's state of the
-    /// region.
+    /// Waits until the region containing `key` has a leader, and returns the region's metadata as
+    /// the leader sees it.
     pub(crate) fn region(&mut self, key: &str) -> Region {
         self.wait("the region has a leader", |course| {
             course.cluster.leader_of(key.as_bytes()).is_some()

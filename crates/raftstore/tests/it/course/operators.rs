@@ -13,14 +13,15 @@ use types::{Bytes, Peer, PeerId, PeerRole, Region, RegionId, StoreId};
 use super::{Course, ELECTION, WAIT_TIMEOUT, voter};
 
 /// The simulated region heartbeat interval in milliseconds. The mock scheduler repeats unfinished
-/// requests at this rate.
+/// requests at this interval.
 const HEARTBEAT: u64 = 100;
 /// The interval between split checks in milliseconds.
 const SPLIT_CHECK: u64 = 100;
 /// The fraction of messages that each filter of an unreliable network drops.
 const LOSS: f64 = 0.1;
 
-/// Returns the store and region state of the leader with the highest term in region `id`.
+/// Finds the leader of region `id` with the highest term. Returns the leader's store and its
+/// metadata for the region.
 pub(crate) fn leader_by_id(cluster: &Cluster, id: RegionId) -> Option<(StoreId, Region)> {
     let leaders = cluster.nodes.iter().filter_map(|(store, node)| {
         let status = node.store.raft_status(id)?;
@@ -31,7 +32,8 @@ pub(crate) fn leader_by_id(cluster: &Cluster, id: RegionId) -> Option<(StoreId, 
     newest.map(|(_, store, region)| (store, region.clone()))
 }
 
-/// Sends a request to the leader, unless the previous one was sent within the heartbeat interval.
+/// Sends a request to the leader, unless the previous request was sent less than a heartbeat
+/// interval ago.
 pub(crate) fn resend_if_due(
     cluster: &mut Cluster,
     last_request: &mut Option<(Token, u64)>,
@@ -60,8 +62,9 @@ impl NetworkChaos {
         NetworkChaos { unreliable, partitions, next: now }
     }
 
-    /// Injects new faults when they are due. Call this once per millisecond. Without partitions,
-    /// the loss filters accumulate, as they do in the course.
+    /// Injects new faults when they are due. Call this once per millisecond. If `partitions` is not
+    /// set, the network is never healed between faults, so the message loss filters accumulate. The
+    /// course behaves the same way.
     pub(crate) fn step(&mut self, course: &mut Course) {
         let now = course.cluster.now();
         if now < self.next {
@@ -151,8 +154,9 @@ impl ConfChanger {
     }
 }
 
-/// Picks a random region and store. The change adds a voter if the store has no peer, and removes
-/// the peer if it is a voter. A learner left by a split is promoted.
+/// Returns a conf change for a random region and store. If the store has no peer of the region, the
+/// change adds a voter. If the store has a voter, the change removes it. If the store has a
+/// learner, which a split can leave behind, the change promotes it.
 fn random_change(course: &mut Course) -> Option<Change> {
     let mut regions: BTreeMap<RegionId, Region> = BTreeMap::new();
     for node in course.cluster.nodes.values() {
@@ -183,8 +187,8 @@ pub(crate) struct Splitter {
 }
 
 impl Splitter {
-    /// Creates a splitter for regions of at least `max` bytes. It splits at the key where the
-    /// cumulative size exceeds `at`.
+    /// Creates a splitter for regions of at least `max_bytes`. A region is split at the first key
+    /// where the cumulative size exceeds `split_bytes`.
     pub(crate) fn new(max: usize, at: usize) -> Splitter {
         Splitter { max, at, small: BTreeMap::new() }
     }
@@ -225,8 +229,8 @@ impl Splitter {
         }
     }
 
-    /// Returns the first key at which the cumulative size exceeds `at`, or `None` if the region is
-    /// smaller than `max`.
+    /// Returns the first key at which the cumulative size exceeds `split_bytes`, or `None` if the
+    /// region is smaller than `max_bytes`.
     fn split_key(&self, pairs: &[(Bytes, Bytes)]) -> Option<Bytes> {
         let mut key = None;
         let mut size = 0;
