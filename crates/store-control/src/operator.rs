@@ -14,13 +14,14 @@ pub enum Action {
     /// Split the region at these keys.
     ///
     /// The operator step does not list the region's peers, so the driver fetches the region from
-    /// the scheduler and drops the step if the epoch differs. It then calls [`split_keys`], asks
-    /// the scheduler to allocate IDs, and submits a split with the result of [`split_children`].
+    /// the scheduler. If that region's epoch differs from the step's epoch, the driver drops the
+    /// step. If the epochs match, the driver calls [`split_keys`], asks the scheduler to allocate
+    /// IDs, and submits a split with the result of [`split_children`].
     SplitAt(Vec<Bytes>),
 }
 
-/// Returns the action for an operator step, or `None` for a step that leaves a joint configuration.
-/// The raftstore leaves joint configurations automatically.
+/// Returns the action for an operator step. Returns `None` for a step that leaves a joint
+/// configuration, because the raftstore does that automatically.
 pub fn action(instruction: Instruction) -> Option<Action> {
     Some(Action::Submit(match instruction {
         Instruction::ChangePeer(change) => {

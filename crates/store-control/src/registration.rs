@@ -15,7 +15,7 @@ pub struct Registration {
     /// The persisted state, or `None` while the cluster's feature level does not support
     /// incarnations.
     standing: Option<RegistrationState>,
-    /// The time at which a renewal last confirmed a new incarnation.
+    /// The send time of the last renewal that confirmed a new incarnation.
     renewed_at: Duration,
 }
 
@@ -41,7 +41,7 @@ impl Registration {
         self.standing.as_ref()
     }
 
-    /// Returns the newest incarnation, whether or not the scheduler has confirmed it.
+    /// Returns the newest incarnation, whether or not the scheduler has confirmed that incarnation.
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.standing()?.newest()
     }
@@ -75,8 +75,9 @@ impl Registration {
         Ok(())
     }
 
-    /// Records that the scheduler accepted the registration and reported `level`. Returns true if
-    /// this raised the store's feature level.
+    /// Records that the scheduler accepted the registration, which confirms any pending
+    /// incarnation. `level` is the feature level that the scheduler reported. Returns true if the
+    /// store's feature level was raised.
     pub fn on_registered(&mut self, level: FeatureLevel) -> bool {
         if let Some(standing) = &mut self.standing {
             standing.confirm();
@@ -84,8 +85,10 @@ impl Registration {
         self.level.raise(level)
     }
 
-    /// Records that the scheduler accepted a renewal sent at `now`. Otherwise behaves like
-    /// [`Registration::on_registered`].
+    /// Records that the scheduler accepted a renewal that was sent at `now`. If an incarnation was
+    /// pending, confirms it and starts the interval until the next incarnation. `level` is the
+    /// feature level that the scheduler reported. Returns true if the store's feature level was
+    /// raised.
     pub fn on_renewed(&mut self, level: FeatureLevel, now: Duration) -> bool {
         if self.is_pending() {
             self.renewed_at = now;
