@@ -1,9 +1,9 @@
-//! A minimal certificate authority (CA) for small clusters. The CA is a directory that holds its
-//! certificate, its private key and the certificates it has issued.
+//! A minimal certificate authority (CA) for small clusters. The CA is a directory that holds the CA
+//! certificate, the CA's private key and the issued certificates.
 //!
 //! Copy `ca.pem` to every machine, and `NAME.pem` and `NAME-key.pem` to the machine they were
-//! issued for. Do not distribute `ca-key.pem`, because it can sign certificates that the cluster
-//! trusts.
+//! issued for. Do not distribute `ca-key.pem`, because anyone who has that key can sign
+//! certificates that the cluster trusts.
 
 use std::{
     fs::{self, OpenOptions},
@@ -84,8 +84,8 @@ pub fn create(dir: &Path, valid: Range<Duration>) -> Result<PathBuf, Error> {
     Ok(certificate)
 }
 
-/// Issues a certificate with a new private key, replacing any earlier one with the same name.
-/// Returns the paths of the certificate and the key.
+/// Issues a certificate with a new private key, replacing any earlier certificate with the same
+/// name. Returns the paths of the certificate and the key.
 ///
 /// # Errors
 /// Fails if `dir` has no CA made by [`create`], if the name or a host is invalid, or if the
@@ -119,7 +119,7 @@ pub fn issue(dir: &Path, spec: &CertificateSpec) -> Result<(PathBuf, PathBuf), E
     let signed = params.signed_by(&key, &issuer).map_err(unexpected)?;
 
     // Verify the new certificate against `ca.pem`. The issuer name is derived from the CA key, so
-    // this fails for a CA made by another tool or with another key.
+    // verification fails if `ca.pem` was made by another tool or with another key.
     let roots = Arc::new(roots(&ca, &certificates(&ca)?)?);
     let verifier = verifier(roots, &provider()).map_err(|reason| Error::for_file(&ca, reason))?;
     match verifier.verify_client_cert(signed.der(), &[], UnixTime::now()) {
@@ -180,9 +180,9 @@ fn files_of(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
     (dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem")))
 }
 
-/// Returns the certificate parameters of the CA with this key. The name includes part of the public
-/// key so that different CAs have different names. Otherwise, mixing up two CAs would produce a
-/// confusing signature error.
+/// Returns the parameters of the CA certificate for `key`. The subject name includes part of the
+/// public key, so that different CAs have different names. With identical names, mixing up two CAs
+/// would produce a confusing signature error.
 fn ca_params(key: &KeyPair) -> CertificateParams {
     let public = key.der_bytes();
     let tail: String =
@@ -228,7 +228,8 @@ fn dates(valid: Range<Duration>) -> Result<(OffsetDateTime, OffsetDateTime), Err
     Ok((date(valid.start)?, date(valid.end)?))
 }
 
-/// Writes a file atomically, so that a server reloading it sees either the old or the new contents.
+/// Writes a file atomically, so that a server that reloads the file sees either the old or the new
+/// contents.
 fn write(file: &Path, text: &str, mode: u32) -> Result<(), Error> {
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(".tmp");

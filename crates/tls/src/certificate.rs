@@ -13,7 +13,8 @@ use x509_parser::{
 const HOUR: u64 = 3600;
 pub(crate) const DAY: u64 = 24 * HOUR;
 
-/// Warnings start this long before a certificate expires. docs/alerts.yml uses the same threshold.
+/// Expiry warnings start this long before a certificate expires. docs/alerts.yml uses the same
+/// threshold.
 const SOON: Duration = Duration::from_secs(30 * DAY);
 
 /// Expiry warnings become critical this long before a certificate expires. docs/alerts.yml uses the
@@ -23,10 +24,11 @@ const IMMINENT: Duration = Duration::from_secs(7 * DAY);
 /// 9999-12-31T23:59:59Z, the latest time that X.509 and RFC 3339 can represent.
 const LAST_SECOND: u64 = 253_402_300_799;
 
-/// Names are truncated to this many characters.
+/// The maximum length of a certificate name in characters. Longer names are truncated.
 const NAME_CHARS_MAX: usize = 64;
 
-/// The maximum number of certificates in an encoded report, which must fit in an HTTP/2 header.
+/// The maximum number of certificates in an encoded report. The limit keeps the report small enough
+/// for an HTTP/2 header.
 const REPORTED_MAX: usize = 24;
 
 /// The role of a certificate in a process's TLS configuration.
@@ -155,17 +157,17 @@ impl Certificate {
 pub struct Report {
     /// Whether the process is a node that has a roles file.
     pub enforces_roles: bool,
-    /// The certificates in use, sorted by kind and then by expiry. A node also lists the expiring
-    /// certificates of clients that connected in the last 24 hours.
+    /// The certificates in use, sorted by kind and then by expiry. A node also lists client
+    /// certificates that are close to expiry and were presented in the last 24 hours.
     pub certificates: Vec<Certificate>,
     /// Problems other than expiry that would make peers reject this process's certificate. Each
-    /// includes a remedy.
+    /// message includes a remedy.
     pub defects: Vec<String>,
 }
 
 impl Report {
-    /// The gRPC metadata key of a report. A node adds its report to the response to a health check
-    /// that has this key.
+    /// The gRPC metadata key of a report. If a health check request has this key, the node includes
+    /// its report in the response.
     pub const METADATA_KEY: &str = "tinykv-tls-report-bin";
 
     /// Encodes the report with one line per item and tab-separated fields.
@@ -201,7 +203,8 @@ impl Report {
     }
 }
 
-/// Parses a certificate for diagnostics. Only rustls decides whether a certificate is trusted.
+/// Parses a certificate for diagnostics only. The result never decides whether a certificate is
+/// trusted, because rustls does the verification.
 pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     X509Certificate::from_der(der).ok().map(|(_, parsed)| parsed)
 }

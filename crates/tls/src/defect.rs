@@ -17,8 +17,8 @@ const RSA_BITS_MIN: usize = 2048;
 pub(crate) const RSA_SIGN_BITS_MAX: usize = 4096;
 const RSA_VERIFY_BITS_MAX: usize = 8192;
 
-/// A reason for rejecting a certificate. Each message omits its subject, so callers prefix it with
-/// a phrase such as "the certificate".
+/// A reason for rejecting a certificate. The messages are sentence fragments such as "is
+/// self-signed", so callers prefix them with a phrase such as "the certificate".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Defect {
     #[error(
@@ -132,8 +132,8 @@ impl Defect {
         }
     }
 
-    /// Inspects the certificates for a more precise cause if `error` is vague. `chain` starts with
-    /// the end-entity certificate.
+    /// Inspects the certificates for a more precise cause if `error` is not specific. `chain`
+    /// starts with the leaf certificate.
     pub(crate) fn diagnose(
         error: &CertificateError,
         chain: &[CertificateDer<'_>],
@@ -169,7 +169,7 @@ impl Defect {
         })
     }
 
-    /// Checks `leaf` for an unsupported X.509 version or key type, either of which makes every
+    /// Checks `leaf` for an unsupported X.509 version or key type. Either defect makes every
     /// handshake fail.
     pub(crate) fn in_leaf(leaf: &X509Certificate<'_>, rsa_bits_max: usize) -> Option<Defect> {
         match leaf.version() {
@@ -178,7 +178,8 @@ impl Defect {
         }
     }
 
-    /// Returns whether two defects would break the same connections.
+    /// Returns whether two defects would make the same connections fail. They must be of the same
+    /// kind, or concern the same host name.
     pub(crate) fn is_equivalent(&self, other: &Defect) -> bool {
         match (self, other) {
             (
@@ -198,7 +199,7 @@ pub(crate) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
     has_issued(certificate, certificate)
 }
 
-/// Describes the key type of a certificate if it is unsupported.
+/// Returns a description of a certificate's key type, or `None` if the key type is supported.
 fn unsupported_key(certificate: &X509Certificate<'_>, rsa_bits_max: usize) -> Option<String> {
     let key = certificate.public_key();
     if let Ok(PublicKey::RSA(rsa)) = key.parsed() {
@@ -209,16 +210,16 @@ fn unsupported_key(certificate: &X509Certificate<'_>, rsa_bits_max: usize) -> Op
     let curve = key.algorithm.parameters.as_ref().and_then(|curve| curve.as_oid().ok());
     let curve = curve.map(|curve| curve.to_id_string());
     let name = match &*key.algorithm.algorithm.to_id_string() {
-        // id-ecPublicKey
+        // The OID of elliptic curve keys (id-ecPublicKey).
         "1.2.840.10045.2.1" => match curve.as_deref() {
-            // P-256 and P-384
+            // P-256 and P-384 are supported.
             Some("1.2.840.10045.3.1.7" | "1.3.132.0.34") => return None,
             Some("1.3.132.0.35") => "ECDSA on curve P-521",
             Some("1.3.132.0.10") => "ECDSA on curve secp256k1",
             Some(other) => return Some(format!("ECDSA on curve {other}")),
             None => "ECDSA with explicit curve parameters",
         },
-        // Ed25519
+        // Ed25519 is supported.
         "1.3.101.112" => return None,
         "1.3.101.113" => "Ed448",
         "1.2.840.10040.4.1" => "DSA",
@@ -228,7 +229,8 @@ fn unsupported_key(certificate: &X509Certificate<'_>, rsa_bits_max: usize) -> Op
     Some(name.to_owned())
 }
 
-/// Returns the name of a certificate's signature algorithm if it is a well-known unsupported one.
+/// Returns the name of a certificate's signature algorithm if it is one of the common unsupported
+/// algorithms.
 fn unsupported_signature(certificate: &X509Certificate<'_>) -> Option<&'static str> {
     match &*certificate.signature_algorithm.algorithm.to_id_string() {
         "1.2.840.113549.1.1.4" => Some("MD5"),

@@ -33,8 +33,8 @@ impl Error {
 /// Rewrites a rustls error as an operator-facing message that ends with the error code. Other I/O
 /// errors are returned unchanged. Callers are expected to prefix the peer's address.
 ///
-/// A TLS alert carries no details, so the local configuration `own` is inspected to explain why the
-/// peer rejected this process's certificate.
+/// A TLS alert carries no details. If the peer rejected this process's certificate, the reason is
+/// derived from `configs`, the local TLS configuration.
 pub(crate) fn explain(error: io::Error, own: &Configs) -> io::Error {
     let (code, text) = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(cause) => describe(cause, own),
@@ -43,9 +43,9 @@ pub(crate) fn explain(error: io::Error, own: &Configs) -> io::Error {
     io::Error::new(error.kind(), format!("{text} [{code}]"))
 }
 
-/// Returns the error for a server that closed the connection during the handshake. The kind is
-/// always `UnexpectedEof`, because callers replace the message of a connection reset with their
-/// own.
+/// Returns the error for a server that closed the connection during the handshake. The error kind
+/// is `UnexpectedEof` even after a connection reset, because callers would replace the message of a
+/// `ConnectionReset` error.
 pub(crate) fn closed_during_handshake() -> io::Error {
     let code = Code::TlsMismatch;
     let kind = io::ErrorKind::UnexpectedEof;
@@ -89,11 +89,11 @@ fn describe(error: &rustls::Error, own: &Configs) -> (Code, String) {
     (Code::CertificateRefused, text)
 }
 
-/// Explains why the peer rejected the certificate in `own`. Returns `None` if the alert is not
-/// about a certificate.
+/// Explains why the peer rejected the local certificate in `configs`. Returns `None` if the alert
+/// is not about a certificate.
 fn rejection(alert: Alert, own: &Configs) -> Option<String> {
-    // The peer may trust different CAs than this process, so only the peer's alert can show that
-    // the issuer is unknown.
+    // Ignore a local `UnknownIssuer` result. The peer may trust different CAs than this process, so
+    // only the peer's alert can show that the issuer is unknown.
     let defect = own.chain_defect(UnixTime::now()).filter(|found| *found != Defect::UnknownIssuer);
     Some(match (alert, defect) {
         (Alert::UnknownCA, _) => format!("it {}", Defect::UnknownIssuer),

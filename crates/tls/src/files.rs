@@ -25,7 +25,7 @@ use crate::{
     verify::ExplainingVerifier,
 };
 
-/// ALPN protocol ids. gRPC uses HTTP/2, and the HTTP API accepts both versions.
+/// ALPN protocol IDs. gRPC uses HTTP/2, and the HTTP API accepts both HTTP/1.1 and HTTP/2.
 pub(crate) const HTTP_2: &[u8] = b"h2";
 const HTTP_1: &[u8] = b"http/1.1";
 
@@ -45,14 +45,15 @@ pub struct Files {
 #[derive(Debug)]
 pub(crate) struct Configs {
     pub(crate) client: Arc<ClientConfig>,
-    /// `None` if the process has no certificate.
+    /// The server configuration, or `None` if the process has no certificate.
     pub(crate) server: Option<Arc<ServerConfig>>,
-    /// This process's certificate, followed by its intermediates. Empty if it has no certificate.
+    /// This process's certificate, followed by its intermediates. Empty if the process has no
+    /// certificate.
     chain: Vec<CertificateDer<'static>>,
     /// Verifies client certificates.
     verifier: Arc<dyn ClientCertVerifier>,
-    /// The expiry times of the chain and the CAs. This process's own certificate always has kind
-    /// `Node` here.
+    /// The expiry times of the chain and the CAs. This process's own certificate always has the
+    /// kind `Node` in this list, even if the process is a client.
     pub(crate) expiries: Vec<Certificate>,
 }
 
@@ -70,10 +71,11 @@ impl Configs {
     /// Returns the reasons why peers would reject this process's certificate. `node` is `None` for
     /// a client.
     pub(crate) fn defects(&self, node: Option<&Node>, now: UnixTime) -> Vec<Defect> {
-        // A client's CA file only needs to cover the servers, not the client's own certificate.
+        // A client's CA file only has to verify the servers, so the issuer of the client's own
+        // certificate may be missing from that file.
         let applies = |defect: &Defect| node.is_some() || *defect != Defect::UnknownIssuer;
         let mut defects: Vec<Defect> = self.chain_defect(now).into_iter().filter(applies).collect();
-        // rustls ignores the validity period of a root, but Go and OpenSSL clients enforce it.
+        // rustls ignores the validity period of a root CA, but Go and OpenSSL clients enforce it.
         let now = Duration::from_secs(now.as_secs());
         let cas = self.expiries.iter().filter(|certificate| certificate.kind == Kind::Ca);
         defects
@@ -84,13 +86,13 @@ impl Configs {
         defects
     }
 
-    /// Returns a defect that `new` has and the current certificate does not. Such a defect blocks
-    /// the reload.
+    /// Returns a defect that the certificate in `new` has and the current certificate does not. Any
+    /// such defect blocks the reload.
     pub(crate) fn regression(&self, new: &Configs, node: Option<&Node>) -> Option<Defect> {
         let now = UnixTime::now();
         let old = self.defects(node, now);
-        // An expired certificate is rejected everywhere, so any certificate within its validity
-        // period is an improvement.
+        // An expired certificate is rejected everywhere, so any new certificate that is within its
+        // validity period is an improvement.
         let has_expired = old.iter().any(|defect| matches!(defect, Defect::Expired(_)));
         new.defects(node, now).into_iter().find(|defect| match defect {
             Defect::Expired(_) | Defect::NotYetValid(_) if has_expired => true,
@@ -131,8 +133,8 @@ impl Files {
             verifier(roots, &provider).map_err(|reason| Error::for_file(&self.ca, reason))?;
         let verifier: Arc<dyn ClientCertVerifier> =
             Arc::new(ExplainingVerifier { inner: clients, cas: Arc::clone(&cas) });
-        // rustls marks every custom verifier as dangerous. This one only rewords the errors of the
-        // standard verifier.
+        // rustls marks every custom verifier as dangerous. `ExplainingVerifier` only rewords the
+        // errors of the standard verifier.
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(failed)?
@@ -256,7 +258,8 @@ pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, 
     }
 }
 
-/// Builds the root store from `cas`. `file` is their source, for error messages.
+/// Builds the root store from `cas`. `file` is the path of the CA file, and is used only in error
+/// messages.
 pub(crate) fn roots(file: &Path, cas: &[CertificateDer<'static>]) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
     for certificate in cas {

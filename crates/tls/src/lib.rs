@@ -1,7 +1,7 @@
 //! Certificate management, and TLS or plaintext connections.
 //!
 //! [`Security`] holds a process's transport security settings, and is used both to accept and to
-//! open connections. TLS is mutual: each side presents a certificate from a CA that the other
+//! open connections. TLS is mutual: each side presents a certificate from a CA that the other side
 //! trusts. While a cluster migrates to TLS, either side can also allow plaintext.
 //!
 //! Certificates are loaded from files and reloaded when the files change. New connections use the
@@ -9,8 +9,8 @@
 //! that creates these files (see [`authority`]).
 //!
 //! A TLS failure is reported as a [`std::io::Error`] whose message explains the cause and ends with
-//! the error code. The code is part of the message because the libraries between this crate and the
-//! user preserve only the text.
+//! the error code. The code is part of the message because the libraries that pass the error on to
+//! the user preserve only its text.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "authority")]

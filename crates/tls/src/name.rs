@@ -10,8 +10,8 @@ const OBJECT_ID: u8 = 0x06;
 const STRING_TAGS: [u8; 3] = [0x0c, 0x13, 0x16];
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
 
-/// Returns the common name of a verified certificate. Returns `None` if it has no common name, or
-/// several, which would be ambiguous.
+/// Returns the common name of a verified certificate. Returns `None` if the certificate has no
+/// common name, or has several and is therefore ambiguous.
 pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     in_subject(certificate.subject())
@@ -37,14 +37,14 @@ fn in_subject(mut subject: &[u8]) -> Option<String> {
     name
 }
 
-/// Consumes the next DER element and returns its contents if it has one of `tags`.
+/// Consumes the next DER element. Returns the element's contents if its tag is one of `tags`.
 fn take<'a>(der: &mut &'a [u8], tags: &[u8]) -> Option<&'a [u8]> {
     let (tag, rest) = der.split_first()?;
     let (&first, mut rest) = rest.split_first()?;
     let mut length = usize::from(first);
     if 0x80 <= first {
-        // In the long form, the low 7 bits give the number of length bytes. No real subject needs
-        // more than two.
+        // In DER's long length form, the low 7 bits give the number of length bytes. No real
+        // subject needs more than two length bytes.
         let bytes = rest.split_off(..usize::from(first & 0x7f))?;
         if 2 < bytes.len() || bytes.is_empty() {
             return None;

@@ -21,19 +21,19 @@ use crate::{
     name::common_name,
 };
 
-/// How long a client's certificate is reported after its last connection.
+/// How long a client's certificate stays in the report after that client last connected.
 const CLIENT_RETENTION: Duration = Duration::from_secs(DAY);
 
-/// The maximum number of client certificates tracked. Further ones are ignored.
+/// The maximum number of client certificates that a node tracks. Further certificates are ignored.
 const CLIENTS_MAX: usize = 256;
 
-/// Checks that a certificate's common name has the role `peer`. The error describes the role that
-/// it has instead.
+/// A callback that checks whether a certificate's common name has the role `peer`. On failure, the
+/// error describes the role that the name has instead.
 pub type PeerCheck = Box<dyn Fn(Option<&str>) -> Result<(), String> + Send + Sync>;
 
 /// The TLS state of a store or scheduler.
 pub(crate) struct Node {
-    /// `None` if the node has no roles file.
+    /// The `peer` role check, or `None` if the node has no roles file.
     peers: Option<PeerCheck>,
     state: Mutex<State>,
 }
@@ -89,8 +89,9 @@ impl Node {
         defects
     }
 
-    /// Records the certificate of a connecting client if it is close to expiry. A renewed
-    /// certificate replaces the earlier record.
+    /// Records the certificate of a connecting client if the certificate is close to expiry. Any
+    /// earlier record with the same name is removed, so a renewed certificate is no longer
+    /// reported.
     pub(crate) fn record_client(&self, leaf: &CertificateDer<'_>, now: Duration) {
         let Some(parsed) = parse(leaf) else { return };
         let certificate = Certificate::of(Kind::Client, &parsed);

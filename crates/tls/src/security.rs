@@ -20,8 +20,8 @@ use crate::{
     stream::read_ahead,
 };
 
-/// The first byte of a TLS connection, the content type of a handshake record. HTTP requests start
-/// with a letter instead.
+/// The first byte of every TLS connection, which is the content type of a handshake record. An HTTP
+/// request starts with a letter instead.
 const HANDSHAKE: u8 = 22;
 
 /// How long to keep a connection open after a failed handshake, so that the client can read the TLS
@@ -33,12 +33,13 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, Default)]
 pub struct Security {
     certificates: Option<Arc<Watched<Configs>>>,
-    /// `None` for a client.
+    /// The state of a store or scheduler, or `None` if the process is a client.
     node: Option<Arc<Node>>,
     allows_plaintext: bool,
 }
 
-/// The application protocol of a connection, which determines the ALPN offer.
+/// The application protocol of a connection. It determines which protocols are offered through
+/// ALPN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     /// gRPC over HTTP/2.
@@ -175,9 +176,10 @@ impl Security {
         }
     }
 
-    /// Accepts a connection, detecting TLS from its first byte. A plaintext connection is always
-    /// returned. The caller must check [`Security::allows_plaintext`], and can then reject the
-    /// client in its own protocol.
+    /// Accepts a connection, and detects from the first byte whether the client uses TLS. A
+    /// plaintext connection is returned even if plaintext is not allowed. The caller must check
+    /// [`Security::allows_plaintext`], and can then reject the client with an error in the
+    /// application protocol.
     ///
     /// # Errors
     /// Fails if the client disconnects or the handshake fails, for example on an untrusted or
@@ -208,11 +210,11 @@ impl Security {
     }
 }
 
-/// Connects to a host's addresses with staggered attempts, and returns the first connection that
-/// succeeds.
+/// Resolves `address` and connects to the resulting IP addresses with staggered attempts. Returns
+/// the first connection that succeeds.
 async fn dial(address: &str) -> io::Result<TcpStream> {
-    /// The delay before the next address is tried as well. An address that drops packets must not
-    /// consume the caller's whole timeout.
+    /// The delay before the next IP address is tried in parallel. Without parallel attempts, an
+    /// address that drops packets would consume the caller's whole timeout.
     const HEAD_START: Duration = Duration::from_millis(250);
     let mut addresses = tokio::net::lookup_host(address).await?;
     let mut attempts = tokio::task::JoinSet::new();
@@ -236,7 +238,7 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Returns the server name that the certificate at `address` must be valid for.
+/// Returns the server name in `address`. The server's certificate must be valid for this name.
 fn host(address: &str) -> io::Result<ServerName<'static>> {
     let invalid = |message: String| io::Error::new(io::ErrorKind::InvalidInput, message);
     let address: Address =

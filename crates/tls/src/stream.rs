@@ -25,11 +25,11 @@ use crate::{
 /// How often a connection to another node rechecks that the remote node has the role `peer`.
 const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The socket read buffer size. Unbuffered, rustls reads 4 KiB at a time, a quarter of the maximum
-/// TLS record size.
+/// The size of the socket read buffer. Without a buffer, rustls reads 4 KiB at a time, which is
+/// only a quarter of the maximum TLS record size.
 const READ_AHEAD: usize = 16 << 10;
 
-/// Wraps a socket in the read buffer used underneath TLS.
+/// Wraps a socket in the read buffer that rustls reads from.
 pub(crate) fn read_ahead(stream: TcpStream) -> BufReader<TcpStream> {
     BufReader::with_capacity(READ_AHEAD, stream)
 }
@@ -49,19 +49,19 @@ pub enum Stream {
 pub struct Encrypted {
     stream: TlsStream<BufReader<TcpStream>>,
     /// The local TLS configuration at the time of the handshake, used to explain errors.
-    own: Arc<Configs>,
-    /// If the remote side must have the role `peer`, the local node that checks this and the time
-    /// of the next check.
+    configs: Arc<Configs>,
+    /// Set if the remote side must have the role `peer`. Holds this process's `Node` state, which
+    /// performs the role check, and the time at which the next check is due.
     role_check: Option<(Arc<Node>, Instant)>,
 }
 
 impl Encrypted {
-    pub(crate) fn new(stream: TlsStream<BufReader<TcpStream>>, own: Arc<Configs>) -> Encrypted {
-        Encrypted { stream, own, role_check: None }
+    pub(crate) fn new(stream: TlsStream<BufReader<TcpStream>>, configs: Arc<Configs>) -> Encrypted {
+        Encrypted { stream, configs, role_check: None }
     }
 
-    /// Requires the remote side to have the role `peer`. The role is checked now, and periodically
-    /// on later writes.
+    /// Requires the remote side to have the role `peer`. The role is checked immediately, and is
+    /// rechecked on later writes at most once per `ROLE_CHECK_INTERVAL`.
     pub(crate) fn require_peer(&mut self, node: Arc<Node>) -> io::Result<()> {
         self.role_check = Some((node, Instant::now()));
         self.check_role()
@@ -97,8 +97,8 @@ impl Stream {
         }
     }
 
-    /// Returns the common name of the peer's certificate. Returns `None` for plaintext, or unless
-    /// the certificate has exactly one common name.
+    /// Returns the common name of the peer's certificate. Returns `None` if the connection is
+    /// plaintext, or if the certificate does not have exactly one common name.
     pub fn peer_name(&self) -> Option<String> {
         match self {
             Stream::Plain(_) => None,
@@ -114,14 +114,14 @@ impl Stream {
     }
 }
 
-/// Forwards a poll method to the inner stream, rewriting TLS errors for operators.
-macro_rules! inside {
+/// Forwards a poll method to the inner stream, and rewrites TLS errors as operator-facing messages.
+macro_rules! forward_poll {
     ($self:ident.$method:ident($($argument:expr),*)) => {
         match $self.get_mut() {
             Stream::Plain(stream) => Pin::new(stream).$method($($argument),*),
             Stream::Tls(tls) => Pin::new(&mut tls.stream)
                 .$method($($argument),*)
-                .map_err(|error| explain(error, &tls.own)),
+                .map_err(|error| explain(error, &tls.configs)),
         }
     };
 }
@@ -132,7 +132,7 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        inside!(self.poll_read(cx, buffer))
+        forward_poll!(self.poll_read(cx, buffer))
     }
 }
 
@@ -143,7 +143,7 @@ impl AsyncWrite for Stream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.check_role()?;
-        inside!(self.poll_write(cx, bytes))
+        forward_poll!(self.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -152,7 +152,7 @@ impl AsyncWrite for Stream {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.check_role()?;
-        inside!(self.poll_write_vectored(cx, slices))
+        forward_poll!(self.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -163,10 +163,10 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        inside!(self.poll_flush(cx))
+        forward_poll!(self.poll_flush(cx))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        inside!(self.poll_shutdown(cx))
+        forward_poll!(self.poll_shutdown(cx))
     }
 }

@@ -36,7 +36,7 @@ struct Watch {
     /// The stamps of the files from which the current value was loaded.
     stamps: Vec<Stamp>,
     next: Instant,
-    /// The last reload error that was logged, to avoid repeating it.
+    /// The last reload error that was logged. The same error is not logged twice in a row.
     last_error: Option<String>,
 }
 
@@ -81,7 +81,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
     }
 
     /// Reloads the value if the files have changed. A failed reload is retried on the next poll,
-    /// because a certificate and its key are rarely replaced at the same instant.
+    /// because the files may have been read while an update was incomplete, for example with a new
+    /// certificate but the old key.
     fn reload_if_changed(&self, watch: &mut Watch) {
         let stamps = stamps(&self.files);
         if stamps == watch.stamps {

@@ -25,7 +25,8 @@ use tokio::{
 
 const DAY: u64 = 24 * 3600;
 
-/// Converts a range of day numbers to a validity period. Day 10 is now.
+/// Converts a range of day numbers to a certificate validity period. Day 10 is the current time, so
+/// day 9 is 24 hours ago and day 11 is 24 hours from now.
 #[allow(clippy::disallowed_methods, reason = "certificates are validated against the system clock")]
 fn days(days: Range<u64>) -> Range<Duration> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
@@ -33,7 +34,8 @@ fn days(days: Range<u64>) -> Range<Duration> {
     day(days.start)..day(days.end)
 }
 
-/// A validity period from yesterday to tomorrow.
+/// The day numbers of a currently valid certificate, as input for `days`. Day 10 is the current
+/// time, so the certificate is valid from yesterday until tomorrow.
 const VALID: Range<u64> = 9..11;
 
 fn authority() -> TempDir {
@@ -309,8 +311,9 @@ fn load_errors_explain_cause_and_fix() {
 
 #[tokio::test]
 async fn rejected_certificates_are_explained_on_both_sides() {
-    // Each case lists the CA file, the certificate, whether it fails as a client and as a server,
-    // and the expected cause and fix.
+    // Each case lists the CA file, the certificate, two flags, and the expected cause and fix. The
+    // flags say whether the certificate is rejected when used by a client and when used by a
+    // server.
     for (ca, cert, fails_as, cause, fix) in [
         ("ca", "server-only", [true, false], "lacks clientAuth", "both serverAuth and clientAuth"),
         ("ca", "client-only", [false, true], "lacks serverAuth", "--role peer"),
@@ -323,7 +326,8 @@ async fn rejected_certificates_are_explained_on_both_sides() {
         ("rsa1024-ca", "of-rsa1024-ca", [true, true], "RSA with 1024 bits", "use a CA with"),
         ("ca", "chain", [false, false], "", ""),
     ] {
-        // The other side has a valid certificate, and both sides trust both CAs.
+        // One side uses the certificate under test, and the other side uses a valid certificate.
+        // Both sides trust both CAs.
         let (bad, good) = (fixture(ca, cert, "leaf"), fixture("ca", "good", "leaf"));
         let cas = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&cas, [&bad.ca, &good.ca].map(|ca| std::fs::read(ca).unwrap()).concat())
