@@ -63,8 +63,8 @@ enum BenchCommand {
     Compaction(CompactionArgs),
     /// Measure how fast a replica moves to another store, and write latency during the move.
     Replica(ReplicaArgs),
-    /// Measure one client's latency while noisy neighbors send maximum-size requests of every kind
-    /// (needs storage.api v2).
+    /// Measure one client's latency while other clients send maximum-size requests of every kind.
+    /// Requires storage.api v2.
     Neighbors(NeighborsArgs),
     /// Measure the scheduler's timestamp (TSO) throughput and latency.
     Timestamps(TimestampsArgs),

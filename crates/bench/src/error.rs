@@ -1,5 +1,5 @@
-//! Error types. [`Error`] aborts a benchmark. `OpError` describes one failed request, which is only
-//! counted (see [`crate::generator::record`]).
+//! Error types. An [`Error`] aborts the benchmark. An `OpError` describes one failed request, and
+//! is counted in the report without stopping the run (see [`crate::generator::record`]).
 
 use std::{io, path::PathBuf};
 
@@ -8,7 +8,7 @@ use types::{Code, ErrorClass};
 /// An error that prevents a benchmark from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The options conflict with each other, or the target does not support them.
+    /// The options conflict with each other, or the target does not support an option.
     #[error("{0}")]
     Usage(String),
     /// An HTTP request to the scheduler failed or was rejected.
@@ -54,7 +54,7 @@ pub enum Error {
     /// A child process or the cluster did not become ready in time.
     #[error("{program} was not ready after {seconds} s: {reason}")]
     NotReady {
-        /// The name of the program or component that was awaited.
+        /// The name of the program or component that did not become ready.
         program: &'static str,
         /// The timeout, in seconds.
         seconds: u64,

@@ -2,7 +2,7 @@
 //! server and etcd with the same client.
 //!
 //! `generator` produces load and reports the results. `release` builds the release benchmarks on
-//! top of `generator`. `cli` declares the subcommands of both.
+//! top of `generator`. `cli` declares the subcommands of both modules.
 //!
 //! Absolute numbers depend on the machine, so results are meant to be read as ratios. A ratio is
 //! only valid if both sides were measured by the same client, on the same machine, at about the
@@ -12,18 +12,19 @@
 //!
 //! All measurements follow these rules:
 //!
-//! - Open-loop latency is measured from a request's scheduled start time, so a stall is charged to
-//!   every request that should have run during it.
-//! - A put succeeds only if the response reports success, and a get only if the value's checksum
-//!   matches its key. Where the data allows it, the effects of transactions are audited after the
-//!   run (`bank`).
+//! - Open-loop latency is measured from a request's scheduled start time. A stall therefore adds to
+//!   the latency of every request that was scheduled during the stall.
+//! - A put succeeds only if the response reports success. A get succeeds only if the value's
+//!   checksum matches the key. The bank and counter workloads also audit their data after the run
+//!   (see `bank`).
 //! - The client is single-threaded. It competes with the server for CPU on a small machine, so it
-//!   is kept cheap: keys are prebuilt, values come from an arena, and there is one recorder.
-//! - Server and client CPU time per operation are reported with every throughput result, because
-//!   they stay stable on a noisy machine.
+//!   does little work per request: keys are prebuilt, values come from an arena, and there is one
+//!   recorder.
+//! - Every throughput result includes server and client CPU time per operation, because CPU time is
+//!   more stable than throughput on a noisy machine.
 //!
-//! The load generator does not check correctness beyond that. One thread cannot saturate a large
-//! machine, so run several instances there.
+//! The load generator does no other correctness checks. One thread cannot saturate a large machine,
+//! so run several load generators against such a machine.
 #![forbid(unsafe_code)]
 
 mod cli;

@@ -16,7 +16,7 @@ use crate::generator::{
     keys::Dataset,
     measure::{Measurement, measure},
     progress::Progress,
-    report::Figures,
+    report::WindowStats,
     run::generator,
     target::{Servers, Target, echo, snapshot::SnapshotReads, tikv::TikvTarget},
 };
@@ -47,8 +47,8 @@ fn run_briefly(line: &str) -> Measurement {
 }
 
 /// Repeats the measurement until at least one operation is recorded, which may take several windows
-/// on a busy machine. Writes that complete after the window also count. An open loop never needs a
-/// retry, because it records every scheduled request.
+/// on a busy machine. A write that completes after the window also counts as recorded. An open loop
+/// is never repeated, because it records every scheduled request.
 pub(super) async fn measure_until_nonempty(
     workload: Workload,
     load: &LoadArgs,
@@ -64,16 +64,16 @@ pub(super) async fn measure_until_nonempty(
     }
 }
 
-pub(super) fn assert_healthy(measurement: &Measurement) -> Figures {
-    let figures = Figures::new(measurement);
-    assert_eq!(figures.errors, 0, "{:?}", figures.first_error);
-    assert!(figures.p50_us <= figures.p99_us && figures.p99_us <= figures.max_us);
-    assert_eq!(measurement.recording.latencies.is_empty(), figures.p50_us == 0);
+pub(super) fn assert_healthy(measurement: &Measurement) -> WindowStats {
+    let stats = WindowStats::new(measurement);
+    assert_eq!(stats.errors, 0, "{:?}", stats.first_error);
+    assert!(stats.p50_us <= stats.p99_us && stats.p99_us <= stats.max_us);
+    assert_eq!(measurement.recording.latencies.is_empty(), stats.p50_us == 0);
     assert_eq!(
-        figures.server_cpu_us_per_op, None,
+        stats.server_cpu_us_per_op, None,
         "server CPU should be unknown for an in-process server"
     );
-    figures
+    stats
 }
 
 #[test]
@@ -89,8 +89,8 @@ fn workloads_run_with_unary_requests() {
         "ycsb-f",
     ] {
         let measurement = run_briefly(&format!("{workload} --clients 8"));
-        let figures = assert_healthy(&measurement);
-        assert_eq!(figures.shed, 0);
+        let stats = assert_healthy(&measurement);
+        assert_eq!(stats.shed, 0);
         assert_eq!(
             measurement.recording.puts > 0,
             !["raw-get", "raw-scan --scan-limit 5", "txn-read"].contains(&workload)
@@ -133,17 +133,17 @@ fn open_loop_sustains_target_rate() {
 #[test]
 fn saturated_open_loop_reports_shed_requests() {
     let measurement = run_briefly("raw-get --rate 100000 --outstanding 1");
-    let figures = Figures::new(&measurement);
-    assert!(figures.shed > 0);
-    assert_eq!(figures.errors, 0);
-    // About 20,000 requests were scheduled. Those that never started are recorded with their
-    // queueing time as latency.
+    let stats = WindowStats::new(&measurement);
+    assert!(stats.shed > 0);
+    assert_eq!(stats.errors, 0);
+    // About 20,000 requests were scheduled. For a request that never started, the queueing time is
+    // recorded as its latency.
     let due = measurement.recording.latencies.len();
     assert!((19_000..=21_000).contains(&due), "expected about 20,000 latency samples, got {due}");
     assert!(
-        figures.p50_us > 10_000,
+        stats.p50_us > 10_000,
         "latency should include queueing time, but p50 is {} us",
-        figures.p50_us
+        stats.p50_us
     );
 }
 
@@ -152,21 +152,21 @@ fn checksum_mismatches_are_counted_as_errors() {
     let (workload, load) = parse_workload("raw-get --clients 4 --keys 10 --seconds 0.2 --warmup 0");
     let runtime =
         Builder::new_current_thread().enable_all().build_local(LocalOptions::default()).unwrap();
-    let figures = runtime.block_on(async {
+    let stats = runtime.block_on(async {
         let target = echo_target(workload, &load).await;
-        // The echo server always returns the value of key 0. With the checks used for a real store,
-        // reads of all other keys fail.
+        // The echo server always returns the value of key 0. Verify values as for a real store, so
+        // that reads of all other keys fail.
         let strict = Rc::new(Dataset::new(b"", load.keys, load.value_size));
         let target = target.with_dataset(strict);
         let generator = generator(workload, &load, &target);
         let measurement = measure(&target, generator, &load.plan(load.warmup), &Progress::hidden())
             .await
             .unwrap();
-        Figures::new(&measurement)
+        WindowStats::new(&measurement)
     });
-    assert!(figures.error_kinds.checksum > 0);
-    assert_eq!(figures.errors, figures.error_kinds.checksum);
-    assert!(figures.ops > 0, "reads of key 0 should succeed");
+    assert!(stats.error_kinds.checksum > 0);
+    assert_eq!(stats.errors, stats.error_kinds.checksum);
+    assert!(stats.ops > 0, "reads of key 0 should succeed");
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn unreachable_server_causes_errors_without_hanging() {
             .enable_all()
             .build_local(LocalOptions::default())
             .unwrap();
-        let figures = runtime.block_on(async {
+        let stats = runtime.block_on(async {
             // Bind a port and close it again to get an address with no listener.
             let address =
                 TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
@@ -197,12 +197,12 @@ fn unreachable_server_causes_errors_without_hanging() {
                 measure(&target, generator, &load.plan(load.warmup), &Progress::hidden())
                     .await
                     .unwrap();
-            Figures::new(&measurement)
+            WindowStats::new(&measurement)
         });
-        assert_eq!(figures.ops, 0);
-        assert!(figures.error_kinds.rpc > 0, "{line}: {figures:?}");
+        assert_eq!(stats.ops, 0);
+        assert!(stats.error_kinds.rpc > 0, "{line}: {stats:?}");
         // The loops back off after a failure, which bounds the error count.
-        assert!(figures.errors < 10_000, "{line}: {} errors", figures.errors);
+        assert!(stats.errors < 10_000, "{line}: {} errors", stats.errors);
     }
 }
 
@@ -242,5 +242,5 @@ fn invalid_options_are_rejected_before_startup() {
         assert!(matches!(run(line), Err(Error::Usage(_))), "{line}");
     }
     let error = run("raw-get").unwrap_err();
-    assert_eq!(error.to_string(), "no scheduler answered: no address was given");
+    assert_eq!(error.to_string(), "scheduler unavailable: no endpoints given");
 }

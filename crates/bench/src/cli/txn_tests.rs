@@ -18,7 +18,7 @@ use crate::{
         measure::Measurement,
         open::{open, open_gets},
         report::Report,
-        run::{open_raw_puts, setting},
+        run::{open_raw_puts, params},
         sql::TablePart,
         target::{Target, cluster::ClusterHandle, count::count, txn::TxnTarget},
     },
@@ -73,7 +73,7 @@ async fn run_briefly(cluster: &Cluster, line: &str) -> (Measurement, Report) {
     let target = open(TargetName::Tinykv, workload, &load, &cluster.endpoints).await.unwrap();
     let measurement = measure_until_nonempty(workload, &load, &*target).await;
     assert_healthy(&measurement);
-    let mut report = Report::new(setting(workload, &load, &*target), &measurement);
+    let mut report = Report::new(params(workload, &load, &*target), &measurement);
     report.audit = target.finish_run(&measurement.recording).await.unwrap();
     (measurement, report)
 }
@@ -103,7 +103,7 @@ fn transactional_workloads_run_in_all_modes() {
             let (measurement, report) = run_briefly(&cluster, line).await;
             let runs_txns = !["txn-read", "sql-"].iter().any(|reads| line.starts_with(reads));
             assert_eq!(measurement.conflicts.is_some(), runs_txns, "{line}");
-            assert_eq!(report.setting.transactions.is_some(), runs_txns, "{line}");
+            assert_eq!(report.params.transactions.is_some(), runs_txns, "{line}");
             assert_eq!(report.audit, None);
         }
     });
@@ -223,7 +223,7 @@ fn key_mode_conflict_is_rejected_before_measuring() {
     on_one_thread(async {
         let (_, report) = run_briefly(&cluster, "ycsb-a").await;
         assert_eq!(
-            report.setting.transactions, None,
+            report.params.transactions, None,
             "YCSB should default to the raw API on an empty cluster"
         );
         for line in ["txn-write", "txn-read", "tpcb", "ycsb-a --over txn"] {

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::error::Error;
 
-/// The maximum number of keys. The key buffer then takes about 2 GiB.
+/// The maximum number of keys. At this limit, the key buffer takes about 2 GiB.
 const KEYS_MAX: u64 = 50_000_000;
 
 /// Arguments for benchmarking a single target.
@@ -96,7 +96,7 @@ pub(crate) struct LoadArgs {
     #[arg(long, default_value_t = 4, value_name = "N", value_parser = parse_count)]
     pub(crate) connections: usize,
     /// Send this many requests per BatchCommands message instead of using unary calls. --clients
-    /// must be a multiple of it. For transactions it is only an upper limit on the batch size.
+    /// must be a multiple of this number. For transactions, this number is the maximum batch size.
     #[arg(long, value_name = "N", value_parser = parse_count)]
     pub(crate) batch: Option<usize>,
     /// Duration of the measurement, in seconds.
@@ -112,8 +112,8 @@ pub(crate) struct LoadArgs {
     /// Distribution of request start times in an open loop (--rate).
     #[arg(long, value_enum, default_value_t = Arrivals::Poisson)]
     pub(crate) arrivals: Arrivals,
-    /// Maximum requests in flight in an open loop (--rate). Further requests are delayed and
-    /// counted as shed.
+    /// Maximum number of requests in flight in an open loop (--rate). Requests over the limit are
+    /// delayed and reported as "shed".
     #[arg(long, default_value_t = 4096, value_name = "N", value_parser = parse_count)]
     pub(crate) outstanding: usize,
     /// Number of keys in the dataset.
@@ -128,20 +128,20 @@ pub(crate) struct LoadArgs {
     /// Percentage of reads in raw-mixed and txn-mixed.
     #[arg(long, default_value_t = 50, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) read_percent: u8,
-    /// Number of pairs per scan in raw-scan, or the maximum per scan in ycsb-e.
+    /// Number of key-value pairs per scan in raw-scan, or the maximum number per scan in ycsb-e.
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) scan_limit: u32,
     /// Random seed for key selection, values and request start times.
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub(crate) seed: u64,
-    /// Skip loading the keys before a workload that reads them.
+    /// Do not load the dataset before a read workload.
     #[arg(long)]
     pub(crate) no_load: bool,
     /// The cluster's storage.api setting: v1, v1ttl or v2.
     #[arg(long, default_value = "v1", value_name = "MODE")]
     pub(crate) api: ApiMode,
-    /// Process ID of a server whose CPU and memory usage to report. Local servers are detected
-    /// automatically. May be repeated.
+    /// Process ID of a server to include in the reported CPU and memory usage. Local servers are
+    /// detected automatically. May be repeated.
     #[arg(long, value_name = "PID")]
     pub(crate) server_pid: Vec<u32>,
     /// Status address of a server, used to read /metrics. Defaults to the addresses registered with
@@ -154,8 +154,8 @@ pub(crate) struct LoadArgs {
     /// Use etcd's serializable reads, which the leader serves locally without contacting a quorum.
     #[arg(long)]
     pub(crate) stale_reads: bool,
-    /// Directory for etcd's temporary data, which should be on the same disk as the cluster's data.
-    /// Defaults to the system's temporary directory.
+    /// Directory for etcd's temporary data. For a fair comparison, use the disk that holds the
+    /// cluster's data. Defaults to the system's temporary directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// Number of worker threads in the echo server. Defaults to one per CPU, like tinykv.
@@ -179,7 +179,7 @@ impl LoadArgs {
     /// Parses load options from a command-line string.
     ///
     /// # Panics
-    /// Panics if the string is invalid. It is hard-coded by the caller, so that is a bug.
+    /// Panics if `line` is invalid. Callers pass hard-coded strings, so an invalid string is a bug.
     pub(crate) fn from_line(line: &str) -> LoadArgs {
         #[derive(Parser)]
         struct Line {
@@ -242,13 +242,13 @@ impl LoadArgs {
         Ok(())
     }
 
-    /// Returns the number of connections to open. A closed loop opens at most one per client, since
-    /// more would be idle.
+    /// Returns the number of connections to open. A closed loop opens at most one connection per
+    /// client, because additional connections would be idle.
     pub(crate) fn connections(&self) -> usize {
         if self.rate.is_some() { self.connections } else { self.connections.min(self.clients) }
     }
 
-    /// Returns the plan for one measurement window, preceded by a warm-up of length `ramp`.
+    /// Returns the plan for one measurement window, preceded by a warm-up of length `warmup`.
     pub(crate) fn plan(&self, ramp: Duration) -> Plan {
         let pace = match self.rate {
             None => Pace::Closed { in_flight: self.clients },
@@ -291,7 +291,7 @@ pub(crate) struct EchoServerArgs {
     /// Number of worker threads. Defaults to one per CPU.
     #[arg(long, value_name = "N", value_parser = parse_count)]
     pub(crate) workers: Option<usize>,
-    /// Exit when standard input is closed, which happens when the parent process exits.
+    /// Exit when standard input is closed, so that the server stops when its parent process exits.
     #[arg(long)]
     pub(crate) until_stdin_ends: bool,
 }

@@ -1,8 +1,9 @@
-//! Balance rows and their audit, used for the bank in `tpcb` and the counter in `contention`.
+//! Rows that store a balance, and the audit that checks them after a run. Used for the bank in
+//! `tpcb` and the counter in `contention`.
 //!
 //! The bank follows TPC-B. A transfer adds an amount to an account, a teller and the teller's
 //! branch, and records the amount in the history table. The four tables therefore always have the
-//! same total unless a write was lost. [`Audit`] checks this.
+//! same total unless a write was lost. [`Audit`] checks that the totals match.
 //!
 //! A row's value is `crc32c(key, payload)` as 4 little-endian bytes, followed by the payload. The
 //! payload is an 8-byte balance, zero-padded to the configured row size.
@@ -70,7 +71,8 @@ impl Table {
     }
 }
 
-/// The dimensions of a bank. They are part of every key, so banks of different sizes share no rows.
+/// The dimensions of a bank. Every key includes the account and branch counts, so banks of
+/// different sizes share no rows.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bank {
     pub(crate) accounts: u64,
@@ -117,7 +119,7 @@ impl Bank {
     }
 }
 
-/// Encodes a row with balance `sum`, zero-padded to at least `bytes` bytes.
+/// Encodes a row that holds `balance`, zero-padded to at least `bytes` bytes.
 pub(crate) fn row(key: &[u8], sum: i64, bytes: usize) -> Bytes {
     let mut row = Vec::with_capacity(bytes.max(ROW_BYTES));
     row.put_u32_le(0);
@@ -137,7 +139,7 @@ pub(crate) fn sum_of(key: &[u8], row: &[u8]) -> Result<i64, OpError> {
     parts.ok_or(OpError::Mismatch)
 }
 
-/// Compares the data found after a run with the acknowledged transactions.
+/// The result of comparing the data after a run with the acknowledged transactions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Audit {
     /// The total balance of each table.
@@ -151,8 +153,8 @@ pub(crate) struct Audit {
 }
 
 impl Audit {
-    /// Returns true if all table totals match and the number of transactions found is consistent
-    /// with the acknowledged and unknown counts.
+    /// Returns true if all tables have the same total, and `found` is between `acknowledged` and
+    /// `acknowledged + unknown`.
     pub(crate) fn is_consistent(&self) -> bool {
         let mut sums = self.sums.values();
         let first = sums.next();

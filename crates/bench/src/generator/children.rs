@@ -11,7 +11,7 @@ pub(crate) fn free_ports(count: usize) -> std::io::Result<Vec<u16>> {
     listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
-/// Prints a warning if `directory` is on tmpfs, where fsync is free and results would be too
+/// Prints a warning if `directory` is on tmpfs, where fsync is a no-op and results would be too
 /// optimistic.
 pub(crate) fn warn_if_in_memory(directory: &Path) {
     const TMPFS: i64 = 0x0102_1994;

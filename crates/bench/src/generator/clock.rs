@@ -1,8 +1,8 @@
 //! The clock used to measure latency.
 //!
-//! The load generator only measures real time, and it reads the clock twice per request. It
-//! therefore uses the system clock directly instead of `runtime::Clock`. All other code in this
-//! crate must go through this module.
+//! The load generator never runs in simulated time, and it reads the clock twice per request. It
+//! therefore uses the system clock directly instead of `runtime::Clock`. All code in this crate
+//! must read the time through this module.
 
 use std::time::Instant;
 

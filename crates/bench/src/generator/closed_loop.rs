@@ -1,12 +1,12 @@
-//! The closed loop keeps a fixed number of requests in flight and starts a new one whenever one
-//! completes. It measures maximum throughput and cost per request.
+//! The closed loop keeps a fixed number of requests in flight and starts a new request whenever
+//! another completes. It measures maximum throughput and cost per request.
 //!
-//! Closed-loop latencies suffer from coordinated omission: a stall delays the requests that would
-//! have observed it. Use the open loop ([`crate::generator::open_loop`]) to measure the latency
-//! that users would see at a given request rate.
+//! Closed-loop latencies suffer from coordinated omission: no new requests start during a stall, so
+//! few samples reflect the stall. Use the open loop ([`crate::generator::open_loop`]) to measure
+//! the latency that users would see at a given request rate.
 //!
-//! Invariant: the number of requests in flight never exceeds the configured concurrency, and equals
-//! it while the target is responding.
+//! Invariant: the number of requests in flight never exceeds the configured concurrency. The two
+//! are equal as long as the target responds.
 
 use std::{rc::Rc, time::Duration};
 
@@ -53,8 +53,8 @@ async fn call_loop<C: Connection>(mut connection: C, shared: Rc<Shared>) {
     }
 }
 
-/// Keeps `in_flight` requests in flight in messages of `batch` requests each. Whole messages are
-/// spread evenly over the connections. `in_flight` must be a multiple of `batch`.
+/// Spawns tasks that keep `in_flight` requests in flight, in messages of `batch` requests each. The
+/// messages are spread evenly over the connections. `in_flight` must be a multiple of `batch`.
 pub(crate) fn batches<B: BatchConnection>(
     connections: &[B],
     in_flight: usize,
@@ -113,8 +113,8 @@ async fn batch_loop<B: BatchConnection>(
     drop(guard);
 }
 
-/// A drop guard that records a connection's in-flight requests as unanswered when its loop exits or
-/// is cancelled.
+/// A drop guard that records a connection's in-flight requests as unanswered when the load loop
+/// exits or is cancelled.
 pub(crate) struct AbandonGuard<'a, B: BatchConnection> {
     /// The connection that carries the requests.
     pub(crate) connection: &'a B,

@@ -1,10 +1,10 @@
-//! Compares two targets in alternating windows, which is the only reliable way to compare
-//! throughput on a shared machine.
+//! Compares two targets in alternating measurement windows. Alternating is the only reliable way to
+//! compare throughput on a shared machine.
 //!
-//! Both targets stay open throughout. Each gets one warm-up window, and then the measurement
+//! Both targets stay open throughout. Each target gets one warm-up window, and then the measurement
 //! windows alternate. A round is a pair of adjacent windows and yields one ratio. The report gives
 //! the median and the minimum ratio over all rounds. A round with more than 2% CPU steal is marked
-//! as noisy. Noisy rounds are excluded as long as at least half of the rounds are not noisy.
+//! as noisy. Noisy rounds are excluded from the summary unless they are the majority.
 
 use std::{fmt, time::Duration};
 
@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::{
     measure::measure,
     progress::Progress,
-    report::{Figures, Setting},
+    report::{WindowStats, RunParams},
     target::Target,
     window::Plan,
     workload::Generator,
@@ -23,8 +23,8 @@ use crate::error::Error;
 /// The CPU steal percentage above which a round is marked as noisy.
 const STEAL_PERCENT_MAX: f64 = 2.0;
 
-/// The warm-up before each window. It lets caches and queues recover from the other target's
-/// window.
+/// The length of the warm-up before each window. The warm-up lets caches and queues recover from
+/// the load on the other target.
 const RAMP: Duration = Duration::from_millis(250);
 
 /// The results of one round: one window on the target under test (`ours`) and one on the baseline
@@ -43,13 +43,13 @@ pub(crate) struct Round {
     pub(crate) steal_percent: Option<f64>,
     /// Whether CPU steal exceeded `STEAL_PERCENT_MAX`.
     pub(crate) noisy: bool,
-    pub(crate) ours: Figures,
-    pub(crate) theirs: Figures,
+    pub(crate) ours: WindowStats,
+    pub(crate) theirs: WindowStats,
 }
 
 impl Round {
     /// Computes a round's ratios from its two windows.
-    pub(crate) fn new(round: u32, ours: Figures, theirs: Figures) -> Round {
+    pub(crate) fn new(round: u32, ours: WindowStats, theirs: WindowStats) -> Round {
         let steal_percent =
             Option::zip(ours.steal_percent, theirs.steal_percent).map(|(a, b)| a.max(b));
         Round {
@@ -81,9 +81,9 @@ pub(crate) struct BaselineInfo {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Comparison {
     #[serde(flatten)]
-    pub(crate) setting: Setting,
+    pub(crate) params: RunParams,
     #[serde(flatten)]
-    pub(crate) peer: BaselineInfo,
+    pub(crate) baseline: BaselineInfo,
     pub(crate) ratio_median: Option<f64>,
     pub(crate) ratio_min: Option<f64>,
     pub(crate) cpu_ratio_median: Option<f64>,
@@ -100,7 +100,7 @@ pub(crate) struct Comparison {
 
 impl Comparison {
     /// Summarises the rounds into a report.
-    pub(crate) fn new(setting: Setting, peer: BaselineInfo, rounds: Vec<Round>) -> Comparison {
+    pub(crate) fn new(params: RunParams, baseline: BaselineInfo, rounds: Vec<Round>) -> Comparison {
         let noisy_rounds = rounds.iter().filter(|round| round.noisy).count();
         let noisy_left_out = noisy_rounds * 2 <= rounds.len();
         let counted = || rounds.iter().filter(|round| !(round.noisy && noisy_left_out));
@@ -115,8 +115,8 @@ impl Comparison {
             errors: rounds.iter().map(|round| round.ours.errors + round.theirs.errors).sum(),
             noisy_rounds,
             noisy_left_out: noisy_left_out && noisy_rounds > 0,
-            setting,
-            peer,
+            params,
+            baseline,
             rounds,
         }
     }
@@ -141,7 +141,7 @@ pub(crate) async fn run(
         if measurement.interrupted {
             return Err(Error::Interrupted);
         }
-        Ok(Figures::new(&measurement))
+        Ok(WindowStats::new(&measurement))
     };
     for target in [ours, theirs] {
         window(target, format!("warm-up {}", target.name())).await?;
@@ -149,20 +149,20 @@ pub(crate) async fn run(
     let mut results = Vec::new();
     for round in 1..=rounds {
         let label = |target: &dyn Target| format!("round {round} of {rounds}: {}", target.name());
-        let figures = window(ours, label(ours)).await?;
-        results.push(Round::new(round, figures, window(theirs, label(theirs)).await?));
+        let stats = window(ours, label(ours)).await?;
+        results.push(Round::new(round, stats, window(theirs, label(theirs)).await?));
     }
     Ok(results)
 }
 
-/// Returns `ours / theirs`, or `None` if either is unknown or `theirs` is not positive.
+/// Returns `ours / theirs`, or `None` if either value is unknown or `theirs` is not positive.
 fn ratio(ours: Option<f64>, theirs: Option<f64>) -> Option<f64> {
     let theirs = theirs.filter(|theirs| *theirs > 0.0)?;
     ours.map(|ours| ours / theirs)
 }
 
-/// Returns the median, or `None` if `values` is empty. For an even count this is the mean of the
-/// two middle values.
+/// Returns the median, or `None` if `values` is empty. The median of an even number of values is
+/// the mean of the two middle values.
 pub(crate) fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
     let upper = *values.get(values.len() / 2)?;
@@ -177,9 +177,9 @@ impl fmt::Display for Comparison {
         let number = |value: Option<f64>| {
             value.map_or_else(|| "unknown".to_owned(), |value| format!("{value:.2}"))
         };
-        writeln!(f, "{}", self.setting)?;
-        write!(f, "baseline: {}", self.peer.with)?;
-        if let Some(members) = self.peer.with_members {
+        writeln!(f, "{}", self.params)?;
+        write!(f, "baseline: {}", self.baseline.with)?;
+        if let Some(members) = self.baseline.with_members {
             write!(f, " ({members} members)")?;
         }
         writeln!(f)?;
@@ -229,7 +229,7 @@ mod tests {
 
     /// Builds the results of a one-second window with the given request count, latency, server CPU
     /// per request and CPU steal.
-    fn figures(ops: u64, latency_us: u64, cpu_us: Option<u64>, steal_percent: f64) -> Figures {
+    fn stats(ops: u64, latency_us: u64, cpu_us: Option<u64>, steal_percent: f64) -> WindowStats {
         let start = clock::now();
         let mut recorder = Recorder::new(Loop::Closed, start, start + Duration::from_secs(1));
         for _ in 0..ops {
@@ -239,7 +239,7 @@ mod tests {
             cpu: Duration::from_micros(us * ops),
             ..ResourceUsage::default()
         });
-        Figures::new(&Measurement {
+        WindowStats::new(&Measurement {
             recording: recorder.finish(),
             server: costs,
             client: None,
@@ -252,8 +252,8 @@ mod tests {
 
     const BASELINE: BaselineInfo = BaselineInfo { with: "echo", with_batch: 0, with_members: None };
 
-    fn setting() -> Setting {
-        Setting {
+    fn params() -> RunParams {
+        RunParams {
             workload: "raw-get",
             target: "tinykv".into(),
             clients: 64,
@@ -276,11 +276,11 @@ mod tests {
         let rounds = (1..).zip(rounds).map(|(number, (ops, steal))| {
             Round::new(
                 number,
-                figures(*ops, 50, Some(20), *steal),
-                figures(100, 100, Some(10), 0.0),
+                stats(*ops, 50, Some(20), *steal),
+                stats(100, 100, Some(10), 0.0),
             )
         });
-        Comparison::new(setting(), BASELINE, rounds.collect())
+        Comparison::new(params(), BASELINE, rounds.collect())
     }
 
     #[test]
@@ -320,9 +320,9 @@ mod tests {
 
     #[test]
     fn unknown_values_yield_no_ratio() {
-        let round = Round::new(1, figures(10, 1, None, 0.0), figures(0, 1, Some(1), 0.0));
+        let round = Round::new(1, stats(10, 1, None, 0.0), stats(0, 1, Some(1), 0.0));
         assert_eq!((round.ratio, round.cpu_ratio), (None, None));
-        let comparison = Comparison::new(setting(), BASELINE, vec![round]);
+        let comparison = Comparison::new(params(), BASELINE, vec![round]);
         let json = serde_json::to_value(&comparison).unwrap();
         assert_eq!(json["ratio_median"], serde_json::Value::Null);
         assert!(comparison.to_string().contains("median ratio unknown"));

@@ -29,10 +29,10 @@ const LOG_BYTES: u64 = 16 << 20;
 /// The bytes written to the log per fsync, about the size of a few dozen small writes.
 const LOG_WRITE_BYTES: usize = 16 << 10;
 
-/// The maximum size of the large file. Writes wrap around to the start at this size.
+/// The maximum size of the large file. On reaching this size, the writer starts again at offset 0.
 const FILE_BYTES: u64 = 1 << 30;
 
-/// The bytes written to the large file per fsync. This mimics how a store writes SSTs.
+/// The bytes written to the large file per fsync, chosen to mimic how a store writes SSTs.
 const FILE_WRITE_BYTES: usize = 1 << 20;
 
 /// A counter that makes file names unique within this process.
@@ -72,7 +72,7 @@ pub(crate) struct DiskReport {
 }
 
 impl DiskReport {
-    /// Returns the p99 fsync latency during the large write, relative to an idle disk.
+    /// Returns the p99 fsync latency during the large write, divided by the p99 on the idle disk.
     pub(crate) fn p99_ratio(&self) -> f64 {
         self.beside.p99_us as f64 / self.alone.p99_us.max(1) as f64
     }
@@ -83,8 +83,8 @@ pub(crate) async fn run(args: DiskArgs, json: bool) -> Result<(), Error> {
     print(&measure_disk(args.data_dir.as_deref(), args.seconds).await?, json)
 }
 
-/// Runs both measurements, each for `length`, in `directory` (the system's temporary directory by
-/// default).
+/// Measures fsyncs on the idle disk and then during a large write, each for `length`. The files are
+/// created in `directory`, or in the system's temporary directory by default.
 ///
 /// # Errors
 /// Returns `File` on an I/O error, or `Interrupted` if a signal arrives.
@@ -126,7 +126,8 @@ fn measure(directory: &Path, length: Duration) -> io::Result<DiskReport> {
     })
 }
 
-/// Creates a file and unlinks it at once, so its space is freed however the process exits.
+/// Creates a file and unlinks it immediately, so that its disk space is freed even if the process
+/// crashes.
 fn unlinked_file(directory: &Path) -> io::Result<File> {
     let number = FILES.fetch_add(1, Ordering::Relaxed);
     let path = directory.join(format!("tinykv-bench-disk-{}-{number}", std::process::id()));

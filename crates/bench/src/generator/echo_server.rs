@@ -1,13 +1,13 @@
 //! A no-op echo server, which measures the cost of gRPC alone on this machine.
 //!
-//! It uses the same stack as a store (tonic, multi-threaded tokio, and the same service, messages
-//! and flow-control windows) but does no work. RawGet and KvGet return one fixed value, RawPut
-//! returns an empty response, and RawScan repeats one fixed pair up to the limit. BatchCommands
-//! handles each command the same way and responds in request order. The echo server is thus a lower
-//! bound on cost to compare stores against.
+//! The server uses the same stack as a store (tonic, multi-threaded tokio, and the same service,
+//! messages and flow-control windows) but does no work. RawGet and KvGet return one fixed value,
+//! RawPut returns an empty response, and RawScan repeats one fixed pair up to the limit.
+//! BatchCommands handles each command the same way and responds in request order. The echo server's
+//! cost per request is thus a lower bound for a store's cost.
 //!
-//! It runs in a separate process so that its CPU time can be measured separately. The benchmark
-//! starts `tinykv bench echo-server` and reads the address from its first line of output.
+//! The server runs in its own process so that its CPU time can be measured separately. The
+//! benchmark starts `tinykv bench echo-server` and reads the address from the first line of output.
 
 use std::{io::Write, net::SocketAddr};
 

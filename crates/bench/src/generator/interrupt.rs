@@ -1,7 +1,7 @@
 //! Handles SIGINT (Ctrl-C) and SIGTERM, which stop a benchmark early.
 //!
-//! Child processes run in their own process groups, so Ctrl-C only reaches this process. It can
-//! then report its partial results before it stops the children.
+//! Child processes run in their own process groups, so Ctrl-C only reaches the benchmark process.
+//! The benchmark can therefore report partial results before it stops the children.
 
 use std::future::Future;
 

@@ -33,14 +33,14 @@ const NAME: &[u8] = b"tinykv-bench:";
 /// The length of an index entry's value.
 const ENTRY_BYTES: usize = 8;
 
-/// An upper bound on key indexes, including those of keys that workloads insert.
+/// An upper bound on all key indexes, including the indexes of keys inserted during a run.
 const KEYS_END: u64 = 1 << 62;
 
 /// The Zipf exponent that benchmarks such as YCSB conventionally use.
 const ZIPF_EXPONENT: f64 = 0.99;
 
-/// A prime larger than any key count. Multiplying a rank by it modulo the key count maps ranks to
-/// keys one-to-one and scatters the hot keys.
+/// A prime larger than any key count. `rank * SPREAD % count` maps popularity ranks to key indexes
+/// one-to-one, and scatters the hot keys over the key range.
 const SPREAD: u64 = 2_147_483_647;
 
 /// The size of the pool of random bytes that payloads are copied from.
@@ -83,12 +83,13 @@ pub(crate) struct Dataset {
     format: KeyFormat,
     /// The row header that precedes the checksum in every value. Empty unless values are SQL rows.
     header: Bytes,
-    /// The exclusive upper bound of all benchmark keys, including those of larger datasets.
+    /// An exclusive upper bound on all benchmark keys, including keys left by runs with a larger
+    /// dataset.
     end: Bytes,
     count: u64,
     value_bytes: usize,
-    /// If set, every value is verified against this key instead of its own. Used for the echo
-    /// server, which returns one fixed value.
+    /// If set, checksums are verified against this key instead of the key that was read. Used for
+    /// the echo server, which returns one fixed value.
     fixed: Option<Bytes>,
 }
 
@@ -101,8 +102,8 @@ impl Dataset {
         Dataset::with_format(format, Bytes::new(), end, count, value_bytes)
     }
 
-    /// Creates a dataset stored in a SQL table. Index entries ignore `value_bytes` and always have
-    /// values of [`ENTRY_BYTES`] bytes.
+    /// Creates a dataset stored in a SQL table. For index entries, `value_bytes` is ignored and
+    /// values are always [`ENTRY_BYTES`] bytes long.
     pub(crate) fn of_table(part: TablePart, count: u64, value_bytes: usize) -> Dataset {
         let value_bytes = if part == TablePart::IndexEntries { ENTRY_BYTES } else { value_bytes };
         let mut end = Vec::new();
@@ -164,8 +165,8 @@ impl Dataset {
         }
     }
 
-    /// Returns the key with the given index. Keys at or above [`Dataset::count`] exist in the
-    /// target only if a workload has inserted them.
+    /// Returns the key with the given index. If `index` is [`Dataset::count`] or greater, the key
+    /// exists in the target only if a workload has inserted it.
     pub(crate) fn key(&self, index: u64) -> Bytes {
         if self.count <= index {
             let mut key = Vec::with_capacity(self.key_bytes);
@@ -181,8 +182,8 @@ impl Dataset {
         &self.end
     }
 
-    /// Checks a "not found" result for `key`. This is an error for a loaded key. It is acceptable
-    /// for a later key, whose insert may still be in flight.
+    /// Checks a "not found" result for `key`. Returns `Missing` if the key belongs to the loaded
+    /// dataset. A key beyond the dataset may be absent, because its insert may still be in flight.
     pub(crate) fn verify_absent(&self, key: &[u8]) -> Result<(), OpError> {
         if *key <= self.key(self.count - 1)[..] { Err(OpError::Missing) } else { Ok(()) }
     }
@@ -209,8 +210,8 @@ impl Dataset {
     }
 }
 
-/// Builds values. Each value is a slice of an arena chunk, so it costs two copies and no
-/// allocation.
+/// Builds values in an arena. Each value is a slice of an arena chunk, so building a value copies
+/// bytes but does not allocate.
 #[derive(Debug)]
 pub(crate) struct Values {
     pool: Vec<u8>,

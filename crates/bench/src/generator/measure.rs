@@ -2,8 +2,9 @@
 //! in-flight requests.
 //!
 //! The window's start and end times are fixed in advance. Server and client CPU time are sampled at
-//! both ends, so resource usage and request counts cover the same period. Requests still in flight
-//! at the end get a grace period. After that they are cancelled and counted as failed.
+//! the start and at the end, so resource usage and request counts cover the same period. Requests
+//! still in flight at the end get a grace period. If they do not complete within it, they are
+//! cancelled and counted as failed.
 
 use std::{rc::Rc, time::Duration};
 
@@ -138,7 +139,7 @@ pub(crate) async fn measure(
 }
 
 /// Stops the load. No new requests start, and in-flight requests may finish until `grace` elapses
-/// or a signal arrives. Any that remain are cancelled.
+/// or a signal arrives. The remaining requests are then cancelled.
 async fn stop(shared: &Rc<Shared>, workers: Vec<JoinHandle<()>>, grace: Duration) {
     shared.stopped.set(true);
     let grace_expired = async {
@@ -158,8 +159,8 @@ async fn stop(shared: &Rc<Shared>, workers: Vec<JoinHandle<()>>, grace: Duration
         }
         worker.abort();
     }
-    // The runtime drops cancelled tasks asynchronously. Wait for that, because dropping a task
-    // records its requests as unanswered.
+    // The runtime drops cancelled tasks asynchronously. Wait until they are dropped, because a
+    // task's requests are only recorded as unanswered on drop.
     for _ in 0..CANCEL_YIELDS_MAX {
         if Rc::strong_count(shared) == 1 {
             break;

@@ -16,7 +16,7 @@ const SYNC_COUNTERS: [&str; 2] =
 /// The timeout for a metrics request.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the total fsync count of all servers, or `None` if any of them does not report it.
+/// Returns the total fsync count of all servers, or `None` if any server does not report a count.
 pub(crate) async fn syncs(servers: &Servers) -> Option<f64> {
     let (mut sum, addresses) = (0.0, &servers.status);
     for address in addresses {

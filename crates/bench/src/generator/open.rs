@@ -52,7 +52,8 @@ pub(crate) async fn open(
             Box::new(EtcdTarget::open(members, data_dir, dataset, connections, reads).await?)
         }
     };
-    // The echo server returns a valid value for every key, so the sample check skips loading there.
+    // Nothing is loaded into the echo server. It returns a valid value for every key, so the
+    // dataset appears to be loaded already.
     if workload.reads() && !load.no_load {
         target.load(load.seed).await?;
     }
@@ -74,8 +75,8 @@ pub(crate) async fn open_cluster(
     TikvTarget::open(options, Rc::new(dataset)).await
 }
 
-/// Opens the cluster as a target for KvGet reads of the keys of `workload`, from a current
-/// snapshot.
+/// Opens the cluster as a target that reads the dataset of `workload` with KvGet. All reads use one
+/// snapshot, which is taken now.
 pub(crate) async fn open_gets(
     workload: Workload,
     load: &LoadArgs,
@@ -111,8 +112,8 @@ async fn open_txns(
     Ok(target)
 }
 
-/// Opens the cluster as a target that reads the keys of `workload` from a current snapshot using
-/// `read_method`.
+/// Opens the cluster as a target that reads the dataset of `workload` with `read_method`. All reads
+/// use one snapshot, which is taken now.
 async fn open_reads(
     cluster: &ClusterHandle,
     endpoints: &[String],

@@ -2,17 +2,17 @@
 //! It measures the latency that users would see at a given request rate.
 //!
 //! To avoid coordinated omission, latency is measured from the time a request was due, not from the
-//! time it was sent. A stall in the target or in this process is thus charged to every request that
-//! was due during it.
+//! time it was sent. A stall in the target or in this process thus adds to the latency of every
+//! request that was due during the stall.
 //!
-//! A 1 ms timer releases all requests that are due. The loop never spins, because on a small
-//! machine that would take CPU from the server. Latencies therefore include up to 1 ms of pacing
-//! delay.
+//! A 1 ms timer releases all requests that are due. The loop never busy-waits, because on a small
+//! machine busy-waiting would take CPU from the server. Latencies therefore include up to 1 ms of
+//! pacing delay.
 //!
-//! A request that is due while the in-flight limit is reached is counted as shed. It starts as soon
-//! as a slot is free, and its latency includes the queueing time. If it never starts, the queueing
-//! time alone is recorded as its latency. Any shed request means that the target could not sustain
-//! the rate.
+//! If the in-flight limit is reached when a request is due, the request is counted as "shed". A
+//! shed request is delayed, not dropped. It starts as soon as a slot is free, and its latency
+//! includes the queueing time. If it never starts, the queueing time alone is recorded as its
+//! latency. Any shed request means that the target could not sustain the rate.
 
 use std::{
     cell::{Cell, RefCell},
@@ -89,8 +89,8 @@ impl Schedule {
 #[derive(Debug)]
 struct Pacer {
     schedule: Schedule,
-    /// A cursor at the first request not yet counted as shed. It runs ahead of `schedule` while the
-    /// in-flight limit is reached.
+    /// A copy of the schedule, positioned at the first request that has not been counted as shed.
+    /// The copy runs ahead of `schedule` while the in-flight limit is reached.
     shed: Option<Schedule>,
 }
 
@@ -99,9 +99,9 @@ impl Pacer {
         Pacer { schedule, shed: None }
     }
 
-    /// Appends the due times of up to `free_slots` requests that are due at `now` to `release`.
-    /// Appends the due times of all other due requests to `shed`, unless an earlier call already
-    /// reported them.
+    /// Releases up to `free_slots` requests that are due at `now`, by appending their due times to
+    /// `release`. Any remaining due requests are appended to `shed`. A request is reported as shed
+    /// only once.
     fn release(
         &mut self,
         now: Instant,
@@ -136,7 +136,8 @@ impl Pacer {
     }
 }
 
-/// Passes due requests to `begin` on every tick until the window ends.
+/// On every tick, calls `start_requests` with the due times of the requests to start. Returns when
+/// the load is stopped.
 async fn pace(
     schedule: Schedule,
     outstanding_max: usize,
@@ -176,8 +177,8 @@ pub(crate) fn calls<C: Connection>(
     let connections = connections.to_vec();
     let shared = shared.clone();
     vec![spawn_local(async move {
-        // A pool of idle connection clones. It never grows beyond the peak number of requests in
-        // flight.
+        // A pool of idle connection clones. The pool size is bounded by the peak number of requests
+        // in flight.
         let idle: Rc<RefCell<Vec<C>>> = Rc::default();
         let mut requests = JoinSet::new();
         let mut next = 0;
@@ -257,7 +258,8 @@ struct Lane<B> {
     changed: Notify,
 }
 
-/// Records a connection's completed requests until the lane is closed and has none in flight.
+/// Records a connection's completed requests. Returns once the lane is closed and has no requests
+/// in flight.
 async fn drain<B: BatchConnection>(lane: Rc<Lane<B>>, shared: Rc<Shared>) {
     let _guard = AbandonGuard { connection: &lane.connection, shared: &shared };
     let mut completions = Vec::new();

@@ -1,8 +1,8 @@
 //! Reads process resource usage from `/proc`, and finds the process that listens on a port.
 //!
 //! CPU time has a resolution of 10 ms, which is enough for windows of several seconds. All
-//! functions are best effort. A process that has exited, runs on another machine or belongs to
-//! another user yields `None` rather than an error, and the report shows the value as unknown.
+//! functions are best effort. They return `None` if a process has exited, runs on another machine
+//! or belongs to another user. The report then shows the value as unknown.
 
 use std::{
     fs,
@@ -132,12 +132,12 @@ impl MachineTicks {
     }
 }
 
-/// Returns the PID of the local process that listens on `address` (host:port), or `None` if it is
-/// remote or not visible. Never returns this process's PID, because its usage is reported as the
-/// client's.
+/// Returns the PID of the local process that listens on `address` (host:port), or `None` if the
+/// listener is remote or not visible. Never returns the load generator's own PID, because its usage
+/// is already reported as client usage.
 pub(crate) fn listener(address: &str) -> Option<u32> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|file| fs::read_to_string(file).ok());
-    // A host name may resolve to several addresses, of which the server may listen on only one.
+    // A host name may resolve to several addresses, and the server may listen on only one of them.
     let inode = resolve(address).filter(|address| is_local(address.ip())).find_map(|address| {
         tables.iter().flatten().find_map(|table| listening_inode(table, address))
     })?;
@@ -158,7 +158,7 @@ fn resolve(address: &str) -> impl Iterator<Item = SocketAddr> {
     std::net::ToSocketAddrs::to_socket_addrs(address).into_iter().flatten()
 }
 
-/// Returns true if `ip` is a local address, which is tested by binding a socket to it.
+/// Returns true if `ip` belongs to this machine. Tests this by binding a socket to the address.
 fn is_local(ip: IpAddr) -> bool {
     ip.is_loopback() || UdpSocket::bind(SocketAddr::new(ip, 0)).is_ok()
 }

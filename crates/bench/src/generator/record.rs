@@ -2,14 +2,14 @@
 //! window.
 //!
 //! Latencies go into an HDR histogram (1 µs to 60 s, three significant digits). The current
-//! interval has its own histogram. When the interval ends, that histogram is merged into the total
+//! interval has its own histogram. When the interval ends, its histogram is merged into the total
 //! and only a summary is kept. Intervals in which no request completed are kept too, because they
 //! reveal stalls.
 //!
-//! A request counts towards throughput if it completed inside the window. In a closed loop, the
-//! same rule applies to its latency. In an open loop, the latency of every request that was due
-//! inside the window is recorded, however late the response arrives. Omitting late responses would
-//! hide the stall that delayed them.
+//! A request counts towards throughput if it completed inside the window. A closed loop records the
+//! latencies of those same requests. An open loop records the latency of every request that was due
+//! inside the window, however late the response arrives. Omitting late responses would hide the
+//! stall that delayed them.
 
 use std::time::{Duration, Instant};
 
@@ -134,8 +134,8 @@ pub(crate) struct Recording {
 }
 
 impl Recorder {
-    /// Creates a recorder for the window from `start` to `end`. `start` may be in the future, in
-    /// which case requests that complete earlier do not count towards throughput or latency.
+    /// Creates a recorder for the window from `start` to `end`. `start` may be in the future.
+    /// Requests that complete before `start` do not count towards throughput or latency.
     pub(crate) fn new(kind: Loop, start: Instant, end: Instant) -> Recorder {
         Recorder {
             kind,
@@ -173,8 +173,8 @@ impl Recorder {
         self.errors.total()
     }
 
-    /// Records a request that completed at `now`. `began` is its start time in a closed loop, or
-    /// its due time in an open loop.
+    /// Records a request that completed at `now`. `started` is the request's start time in a closed
+    /// loop, or its due time in an open loop.
     pub(crate) fn completed(
         &mut self,
         now: Instant,
@@ -207,7 +207,8 @@ impl Recorder {
     }
 
     /// Records that an open-loop request could not start at `due` because the in-flight limit was
-    /// reached. If it starts later, [`Recorder::completed`] also records it.
+    /// reached. If the request starts later, its outcome is recorded by [`Recorder::completed`] as
+    /// usual.
     pub(crate) fn shed(&mut self, due: Instant) {
         if self.start <= due && due < self.end {
             self.shed += 1;
@@ -235,8 +236,8 @@ impl Recorder {
     /// Finishes the recording and returns the results.
     pub(crate) fn finish(mut self) -> Recording {
         let length = self.end - self.start;
-        // The last interval is only reported if it is a full second or the only interval. It must
-        // be closed either way, to merge its latencies into the total.
+        // The last interval is only reported if it is a full second or the only interval. It is
+        // always closed, so that its latencies are merged into the total.
         let full_intervals = length.as_nanos() / INTERVAL.as_nanos();
         if length > Duration::ZERO {
             self.advance(self.end - Duration::from_nanos(1));

@@ -24,7 +24,7 @@ use crate::error::Error;
 
 /// The throughput, latency and resource usage of one measurement window.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Figures {
+pub(crate) struct WindowStats {
     /// The number of successful requests.
     pub(crate) ops: u64,
     /// The throughput in successful requests per second.
@@ -60,16 +60,16 @@ pub(crate) struct Figures {
     pub(crate) steal_percent: Option<f64>,
 }
 
-impl Figures {
+impl WindowStats {
     /// Computes the reported values from a measurement.
-    pub(crate) fn new(measurement: &Measurement) -> Figures {
+    pub(crate) fn new(measurement: &Measurement) -> WindowStats {
         let recording = &measurement.recording;
         let per_op = |total: f64| (recording.ops > 0).then(|| total / recording.ops as f64);
         let cpu = |costs: Option<ResourceUsage>| {
             costs.and_then(|costs| per_op(costs.cpu.as_secs_f64() * 1e6))
         };
         let written = measurement.server.and_then(|costs| costs.written_bytes);
-        Figures {
+        WindowStats {
             ops: recording.ops,
             ops_per_s: recording.ops_per_s(),
             mean_us: recording.latencies.mean(),
@@ -96,7 +96,7 @@ impl Figures {
 
 /// The parameters of a run, included in its report.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Setting {
+pub(crate) struct RunParams {
     pub(crate) workload: &'static str,
     pub(crate) target: String,
     pub(crate) clients: usize,
@@ -113,25 +113,24 @@ pub(crate) struct Setting {
     /// The number of etcd members, if the target is etcd.
     pub(crate) members: Option<u8>,
     /// The transaction parameters, if the run uses transactions.
-    pub(crate) transactions: Option<TxnSetting>,
+    pub(crate) transactions: Option<TxnParams>,
 }
 
 /// The transaction parameters of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct TxnSetting {
+pub(crate) struct TxnParams {
     pub(crate) locking: &'static str,
     /// The commit mode: "two phases" for 2PC, or "as few phases as stores allow" if async commit
     /// and 1PC are enabled.
     pub(crate) commit: &'static str,
     pub(crate) keys: u32,
-    /// The number of regions that a transaction's keys are spread over, if `--across-regions` is
-    /// set.
+    /// The number of regions that the dataset is split into, if `--across-regions` is set.
     pub(crate) regions: Option<u64>,
 }
 
-impl TxnSetting {
-    fn new(txns: &TxnArgs) -> TxnSetting {
-        TxnSetting {
+impl TxnParams {
+    fn new(txns: &TxnArgs) -> TxnParams {
+        TxnParams {
             locking: if txns.pessimistic { "pessimistic" } else { "optimistic" },
             commit: if txns.two_phase { "two phases" } else { "as few phases as stores allow" },
             keys: txns.keys_per_txn,
@@ -140,15 +139,15 @@ impl TxnSetting {
     }
 }
 
-impl Setting {
+impl RunParams {
     /// Collects the parameters of a run against `target`.
     pub(crate) fn new(
         workload: Workload,
         target: &str,
         batch: Option<usize>,
         load: &LoadArgs,
-    ) -> Setting {
-        Setting {
+    ) -> RunParams {
+        RunParams {
             workload: workload.name(),
             target: target.to_owned(),
             clients: load.clients,
@@ -170,8 +169,8 @@ impl Setting {
     }
 
     /// Adds the transaction parameters, for a target that runs transactions.
-    pub(crate) fn with_txns(self, txns: &TxnArgs) -> Setting {
-        Setting { transactions: Some(TxnSetting::new(txns)), ..self }
+    pub(crate) fn with_txns(self, txns: &TxnArgs) -> RunParams {
+        RunParams { transactions: Some(TxnParams::new(txns)), ..self }
     }
 }
 
@@ -179,9 +178,9 @@ impl Setting {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Report {
     #[serde(flatten)]
-    pub(crate) setting: Setting,
+    pub(crate) params: RunParams,
     #[serde(flatten)]
-    pub(crate) figures: Figures,
+    pub(crate) stats: WindowStats,
     /// A summary of each full second of the window, in order.
     pub(crate) intervals: Vec<Interval>,
     /// Whether a signal ended the run early. If so, `seconds` is the duration that was actually
@@ -194,11 +193,11 @@ pub(crate) struct Report {
 
 impl Report {
     /// Builds the report for a measurement window.
-    pub(crate) fn new(setting: Setting, measurement: &Measurement) -> Report {
+    pub(crate) fn new(params: RunParams, measurement: &Measurement) -> Report {
         let seconds = measurement.recording.length.as_secs_f64();
         Report {
-            setting: Setting { seconds, ..setting },
-            figures: Figures::new(measurement),
+            params: RunParams { seconds, ..params },
+            stats: WindowStats::new(measurement),
             intervals: measurement.recording.intervals.clone(),
             interrupted: measurement.interrupted,
             audit: None,
@@ -206,7 +205,7 @@ impl Report {
     }
 }
 
-impl fmt::Display for TxnSetting {
+impl fmt::Display for TxnParams {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, {}", self.locking, self.commit)?;
         if self.keys > 1 {
@@ -219,7 +218,7 @@ impl fmt::Display for TxnSetting {
     }
 }
 
-impl fmt::Display for Setting {
+impl fmt::Display for RunParams {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} on {}", self.workload, self.target)?;
         if let Some(members) = self.members.filter(|members| *members > 1) {
@@ -247,18 +246,18 @@ impl fmt::Display for Setting {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let figures = &self.figures;
-        writeln!(f, "{}", self.setting)?;
-        writeln!(f, "  throughput   {:.0} ops/s ({} requests)", figures.ops_per_s, figures.ops)?;
-        if let Some(rate) = figures.worst_interval_ops_per_s {
+        let stats = &self.stats;
+        writeln!(f, "{}", self.params)?;
+        writeln!(f, "  throughput   {:.0} ops/s ({} requests)", stats.ops_per_s, stats.ops)?;
+        if let Some(rate) = stats.worst_interval_ops_per_s {
             writeln!(f, "  worst second {rate:.0} ops/s")?;
         }
         let latencies = [
-            ("p50", figures.p50_us),
-            ("p90", figures.p90_us),
-            ("p99", figures.p99_us),
-            ("p99.9", figures.p999_us),
-            ("max", figures.max_us),
+            ("p50", stats.p50_us),
+            ("p90", stats.p90_us),
+            ("p99", stats.p99_us),
+            ("p99.9", stats.p999_us),
+            ("max", stats.max_us),
         ];
         let latencies: Vec<String> =
             latencies.iter().map(|(name, us)| format!("{name} {}", Micros(*us))).collect();
@@ -266,34 +265,34 @@ impl fmt::Display for Report {
         writeln!(
             f,
             "  CPU per op   server {}, client {}",
-            OrUnknown(figures.server_cpu_us_per_op, "us"),
-            OrUnknown(figures.client_cpu_us_per_op, "us")
+            OrUnknown(stats.server_cpu_us_per_op, "us"),
+            OrUnknown(stats.client_cpu_us_per_op, "us")
         )?;
-        if let Some(bytes) = figures.server_rss_bytes {
+        if let Some(bytes) = stats.server_rss_bytes {
             writeln!(f, "  memory       {:.1} MiB", bytes as f64 / (1 << 20) as f64)?;
         }
-        if let Some(syncs) = figures.syncs_per_put {
+        if let Some(syncs) = stats.syncs_per_put {
             writeln!(f, "  fsyncs       {syncs:.3} per put, summed over all servers")?;
         }
-        if let Some(conflicts) = figures.conflicts_per_op {
+        if let Some(conflicts) = stats.conflicts_per_op {
             writeln!(f, "  conflicts    {conflicts:.3} per transaction")?;
         }
-        if figures.shed > 0 {
+        if stats.shed > 0 {
             writeln!(
                 f,
                 "  shed         {} (the target could not sustain the request rate)",
-                figures.shed
+                stats.shed
             )?;
         }
-        write!(f, "  errors       {}", figures.errors)?;
-        if let Some(error) = &figures.first_error {
+        write!(f, "  errors       {}", stats.errors)?;
+        if let Some(error) = &stats.first_error {
             write!(f, " (first error: {error})")?;
         }
-        if figures.error_kinds.checksum > 0 {
+        if stats.error_kinds.checksum > 0 {
             write!(
                 f,
                 "\n  WRONG DATA   {} values failed checksum verification",
-                figures.error_kinds.checksum
+                stats.error_kinds.checksum
             )?;
         }
         match &self.audit {
@@ -379,8 +378,8 @@ mod tests {
         }
     }
 
-    fn setting() -> Setting {
-        Setting {
+    fn params() -> RunParams {
+        RunParams {
             workload: "raw-put",
             target: "etcd".into(),
             clients: 64,
@@ -399,7 +398,7 @@ mod tests {
 
     #[test]
     fn json_field_names_are_stable() {
-        let json = serde_json::to_value(Report::new(setting(), &measurement())).unwrap();
+        let json = serde_json::to_value(Report::new(params(), &measurement())).unwrap();
         for (name, value) in [
             ("workload", "raw-put".into()),
             ("target", "etcd".into()),
@@ -425,21 +424,21 @@ mod tests {
 
     #[test]
     fn text_report_shows_units_and_unknown_values() {
-        let text = Report::new(setting(), &measurement()).to_string();
+        let text = Report::new(params(), &measurement()).to_string();
         let expected = "raw-put on etcd (3 members), 64 clients, 4 connections, 2.0 s, 100 keys (uniform), \
              256-byte values\n  throughput   100 ops/s (200 requests)\n  worst second 100 \
              ops/s\n  latency      p50 500 us  p90 500 us  p99 500 us  p99.9 500 us  max 500 \
              us\n  CPU per op   server 100.00 us, client unknown\n  memory       3.0 MiB\n  \
              fsyncs       0.250 per put, summed over all servers\n  errors       0";
         assert_eq!(text, expected);
-        let setting = Setting {
-            transactions: Some(TxnSetting {
+        let params = RunParams {
+            transactions: Some(TxnParams {
                 locking: "optimistic",
                 commit: "two phases",
                 keys: 2,
                 regions: Some(3),
             }),
-            ..setting()
+            ..params()
         };
         let measurement = Measurement { conflicts: Some(50), ..measurement() };
         let audit = |found| Audit {
@@ -448,7 +447,7 @@ mod tests {
             acknowledged: 200,
             unknown: 0,
         };
-        let mut report = Report::new(setting, &measurement);
+        let mut report = Report::new(params, &measurement);
         report.audit = Some(audit(200));
         let text = report.to_string();
         for line in [

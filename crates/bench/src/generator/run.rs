@@ -9,7 +9,7 @@ use super::{
     measure::measure,
     open::{open, open_cluster, open_gets},
     progress::Progress,
-    report::{Report, Setting, print},
+    report::{Report, RunParams, print},
     target::{Target, cluster::ClusterHandle},
     txn_args::Api,
     workload::{Generator, Workload},
@@ -31,12 +31,12 @@ pub(crate) async fn single(
     let open = open(args.target, workload, &args.load, endpoints);
     let target = unless_signalled(open).await?;
     let generator = generator(workload, &args.load, &*target);
-    let setting = setting(workload, &args.load, &*target);
+    let params = params(workload, &args.load, &*target);
     let progress = Progress::new(&format!("{workload} on {}", target.name()));
     let measurement =
         measure(&*target, generator, &args.load.plan(args.load.warmup), &progress).await?;
     drop(progress);
-    let mut report = Report::new(setting, &measurement);
+    let mut report = Report::new(params, &measurement);
     let audit_result = unless_signalled(target.finish_run(&measurement.recording)).await;
     report.audit = audit_result.as_ref().ok().cloned().flatten();
     print(&report, json)?;
@@ -46,7 +46,7 @@ pub(crate) async fn single(
     }
 }
 
-/// Runs the comparison for `bench compare` and returns its report.
+/// Runs the comparison for `bench compare` and returns the report.
 pub(crate) async fn run_comparison(
     args: &CompareArgs,
     endpoints: &[String],
@@ -60,8 +60,8 @@ pub(crate) async fn run_comparison(
     let ours = open(TargetName::Tinykv, args.workload, &args.load, endpoints);
     let ours = unless_signalled(ours).await?;
     if ours.conflicts().is_some() {
-        // Check again, because YCSB may have chosen the transactional API based on the cluster's
-        // data.
+        // Check the baseline again. A YCSB workload uses the transactional API if the cluster holds
+        // transactional data, and the choice is only known now.
         check_supported(args.with.target(), args.workload, Some(Api::Txn))?;
     }
     // etcd does not support batching, so it gets unary requests at the same concurrency.
@@ -81,13 +81,13 @@ pub(crate) async fn run_comparison(
         _ => generator(args.workload, &args.load, target),
     };
     let rounds = compare::run(&*ours, &*theirs, generate, plan, args.rounds).await?;
-    let setting = setting(args.workload, &args.load, &*ours);
+    let params = params(args.workload, &args.load, &*ours);
     let baseline = BaselineInfo {
         with: theirs.name(),
         with_batch: theirs.batch().unwrap_or(0),
         with_members: (args.with == BaselineName::Etcd).then_some(args.load.members),
     };
-    Ok(Comparison::new(setting, baseline, rounds))
+    Ok(Comparison::new(params, baseline, rounds))
 }
 
 /// Rejects workloads that `target` does not support. `api` is the API that the workload uses, if
@@ -109,10 +109,10 @@ fn check_supported(target: TargetName, workload: Workload, api: Option<Api>) -> 
     }
 }
 
-/// The target name of the cluster when its raw puts are the baseline.
+/// The target name for the baseline that sends raw puts to the same cluster.
 const RAW_PUT: &str = "raw-put";
 
-/// The target name of the cluster when its KvGet reads are the baseline.
+/// The target name for the baseline that sends KvGet reads to the same cluster.
 const TXN_READ: &str = "txn-read";
 
 /// Opens the cluster as a raw put baseline for a transactional workload.
@@ -127,12 +127,12 @@ pub(crate) async fn open_raw_puts(
 }
 
 /// Returns the parameters to report for a run against `target`.
-pub(crate) fn setting(workload: Workload, load: &LoadArgs, target: &dyn Target) -> Setting {
-    let setting = Setting::new(workload, target.name(), target.batch(), load);
-    let setting = Setting { value_size: target.dataset().value_bytes(), ..setting };
+pub(crate) fn params(workload: Workload, load: &LoadArgs, target: &dyn Target) -> RunParams {
+    let params = RunParams::new(workload, target.name(), target.batch(), load);
+    let params = RunParams { value_size: target.dataset().value_bytes(), ..params };
     match target.conflicts() {
-        Some(_) => setting.with_txns(&load.txns),
-        None => setting,
+        Some(_) => params.with_txns(&load.txns),
+        None => params,
     }
 }
 

@@ -2,11 +2,11 @@
 //!
 //! The table is `(id BIGINT PRIMARY KEY, c INT, p VARCHAR, u BIGINT UNIQUE)`. Its table ID is large
 //! enough not to collide with user tables. The dataset is stored either in the rows or in the
-//! entries of the unique index. In a row, `c` holds the value's checksum and `p` its payload. In an
-//! index entry, the value is the handle. Both KvGet responses and query results can therefore be
-//! verified against their key.
+//! entries of the unique index. In a row, `c` holds the value's checksum and `p` holds the payload.
+//! In an index entry, the value is stored as the row handle. Both KvGet responses and query results
+//! can therefore be verified against their key.
 //!
-//! The plans match those that TinySQL generates.
+//! The plans are the same as TinySQL's plans for these queries.
 
 use std::sync::LazyLock;
 
@@ -49,7 +49,7 @@ pub(crate) enum TablePart {
 }
 
 impl TablePart {
-    /// Appends the key with the given index to `out`.
+    /// Appends dataset key number `index` to `out`, encoded as a row key or an index key.
     pub(crate) fn write_key(self, index: u64, out: &mut Vec<u8>) {
         out.push(b't');
         out.put_u64(TABLE as u64 ^ SIGN);
@@ -193,8 +193,8 @@ fn rows(response: Bytes) -> Result<Option<Bytes>, DecodeError> {
     Ok(response.chunks.into_iter().next().and_then(|chunk| chunk.rows_data))
 }
 
-/// Consumes a datum's type flag, which must be `flag`, and the varint after it. The varint is the
-/// value of an integer datum, or the length of a bytes datum.
+/// Consumes a datum's type flag and the following varint, and returns the varint. The type flag
+/// must equal `flag`. The varint is the value of an integer datum, or the length of a bytes datum.
 fn number(rest: &mut &[u8], flag: u8) -> Result<i64, DecodeError> {
     *rest = rest.strip_prefix(&[flag]).unwrap_or_default();
     let zigzag = decode_varint(rest)?;

@@ -1,4 +1,5 @@
-//! Command-line options for the transactional workloads, and for YCSB, which can use either API.
+//! Command-line options for transactions. They also apply to the YCSB workloads, which can use the
+//! raw or the transactional API.
 
 use clap::{Args, ValueEnum};
 use client::txn::{CommitMode, Locking};
@@ -20,14 +21,14 @@ pub(crate) struct TxnArgs {
     /// detected at commit and the transaction is retried.
     #[arg(long)]
     pub(crate) pessimistic: bool,
-    /// Always use two-phase commit. By default, async commit or one-phase commit is used where the
-    /// stores allow it.
+    /// Always use two-phase commit. By default, async commit or one-phase commit is used when the
+    /// stores support it.
     #[arg(long)]
     pub(crate) two_phase: bool,
     /// Number of keys per transaction in txn-write and txn-mixed.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) keys_per_txn: u32,
-    /// Split the key range into this many regions, and pick each transaction's keys from different
+    /// Split the dataset into this many regions, and pick each transaction's keys from different
     /// regions.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000))]
     pub(crate) across_regions: Option<u64>,
@@ -35,8 +36,8 @@ pub(crate) struct TxnArgs {
     /// --keys.
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(crate) branches: u64,
-    /// API for the ycsb-* workloads. Defaults to the kind of data the cluster holds, or to raw if
-    /// it is empty or accepts both.
+    /// API that the ycsb-* workloads use. Defaults to txn if the cluster accepts only transactional
+    /// data, and to raw otherwise.
     #[arg(long, value_enum, value_name = "API")]
     pub(crate) over: Option<Api>,
 }

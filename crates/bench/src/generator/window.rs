@@ -93,15 +93,15 @@ impl Shared {
         self.generator.borrow_mut().next_op()
     }
 
-    /// Registers a new request whose latency is measured from `began`. Dropping the ticket without
-    /// calling [`Ticket::end`] records the request as unanswered.
+    /// Registers a new request whose latency is measured from `started`. Dropping the ticket
+    /// without calling [`Ticket::end`] records the request as unanswered.
     pub(crate) fn begin(self: &Rc<Shared>, began: Instant, is_put: bool) -> Ticket {
         self.in_flight.set(self.in_flight.get() + 1);
         Ticket { shared: Some(self.clone()), began, is_put }
     }
 
-    /// Registers `count` new requests without tickets. The caller must report each one via
-    /// [`Shared::completed`] or [`Shared::unanswered`].
+    /// Registers `count` new requests without tickets. The caller must report each request via
+    /// [`WindowState::completed`] or [`WindowState::unanswered`].
     pub(crate) fn begin_many(&self, count: usize) {
         self.in_flight.set(self.in_flight.get() + count);
     }

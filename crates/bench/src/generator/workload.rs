@@ -1,9 +1,9 @@
 //! Workloads generate a stream of operations over the dataset. A given seed produces the same
 //! stream for every target and every run.
 //!
-//! A single generator serves all requests of a run. This keeps it in the CPU cache and makes the
-//! sequence of operations depend only on the seed. The assignment of operations to connections is
-//! not deterministic.
+//! A single generator serves all requests of a run. Its state therefore stays in the CPU cache, and
+//! the sequence of operations depends only on the seed. The assignment of operations to connections
+//! is not deterministic.
 
 use std::{fmt, rc::Rc};
 
@@ -135,8 +135,8 @@ impl Workload {
         }
     }
 
-    /// Returns the read method if the workload only reads from a single snapshot, and `None`
-    /// otherwise.
+    /// Returns the read method for workloads that only read from a single snapshot, or `None` for
+    /// all other workloads.
     pub(crate) fn read_method(self) -> Option<ReadMethod> {
         match self {
             Workload::TxnRead => Some(ReadMethod::Get),
@@ -217,8 +217,8 @@ pub(crate) struct Txn {
 }
 
 impl Op {
-    /// Returns the key used to route the operation to a region, or `None` for a transaction, which
-    /// is not a single request.
+    /// Returns the key used to route the operation to a region. Returns `None` for a transaction,
+    /// because its requests may go to several regions.
     pub(crate) fn key(&self) -> Option<&Bytes> {
         match self {
             Op::Get { key }
@@ -229,8 +229,7 @@ impl Op {
         }
     }
 
-    /// Returns the write that follows the read of a read-modify-write, or `None` for other
-    /// operations.
+    /// Returns the write half of a read-modify-write, or `None` for other operations.
     pub(crate) fn after_read(&self) -> Option<Op> {
         match self {
             Op::Modify { key, value } => Some(Op::Put { key: key.clone(), value: value.clone() }),
@@ -259,7 +258,8 @@ pub(crate) struct Generator {
     scan_limit: u32,
     /// The number of keys per transaction.
     txn_keys: usize,
-    /// The index distance between a transaction's keys, if they must be in different regions.
+    /// The gap between the key indexes of a transaction, chosen so that consecutive keys fall into
+    /// different regions. `None` unless `--across-regions` is set.
     stride: Option<u64>,
     branches: u64,
     inserted: u64,

@@ -3,12 +3,12 @@
 //!
 //! Records are ordinary benchmark values, and an update overwrites the whole record. Use
 //! `--value-size 1000` to match YCSB's record size. Inserted keys sort after the loaded keys, so
-//! scans and the "latest" distribution reach them.
+//! that scans and the "latest" distribution can read the inserted keys.
 
 /// The operation mix of a YCSB workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mix {
-    /// The percentage of each [`Action`], in declaration order. They sum to 100.
+    /// The percentage of each [`Action`], in declaration order. The percentages sum to 100.
     shares: [u8; 5],
 }
 

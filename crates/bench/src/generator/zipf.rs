@@ -1,10 +1,10 @@
 //! Samples Zipf-distributed ranks using rejection-inversion (Hörmann and Derflinger, 1996).
 //!
 //! Rank `k` in `1..=n` has a probability proportional to `k^-s`. The integral of the continuous
-//! function `x^-s` is easy to invert. The sampler picks a uniform point in the area under that
-//! curve, inverts it and rounds to the nearest rank. It rejects the few points that would
-//! overweight that rank. No lookup table is needed, so the cost is independent of `n`, at about 1.1
-//! attempts per sample.
+//! function `x^-s` is easy to invert. The sampler picks a uniformly random value of that integral,
+//! inverts the integral to get `x`, and rounds `x` to the nearest rank. Rounding gives each rank
+//! slightly too much weight, so the sampler rejects a few values to compensate. No lookup table is
+//! needed, so the cost is independent of `n`, at about 1.1 attempts per sample.
 //!
 //! Invariant: every sample is in `1..=n`. The exponent must be positive and not equal to 1.
 //! Benchmarks conventionally use 0.99.
@@ -14,8 +14,8 @@
 pub(crate) struct Zipf {
     n: f64,
     exponent: f64,
-    /// The lower bound of the sampled area. It is chosen so that rank 1 covers an area of exactly
-    /// its weight.
+    /// The lower bound of the sampled area. The bound is chosen so that the area of rank 1 equals
+    /// the weight of rank 1 exactly.
     area_first: f64,
     /// The upper bound of the sampled area, at the right edge of rank `n`.
     area_last: f64,
@@ -65,7 +65,8 @@ impl Zipf {
 
     /// Returns the `x` at which the integral equals `area`.
     fn area_inverse(&self, area: f64) -> f64 {
-        // Clamp the base, because rounding errors can make it negative for exponents above 1.
+        // Clamp the base to zero. For exponents above 1, rounding errors can make the base
+        // negative.
         (1.0 + area * (1.0 - self.exponent)).max(0.0).powf(1.0 / (1.0 - self.exponent))
     }
 }
@@ -93,8 +94,8 @@ mod tests {
             let (observed, expected) = observed_and_expected(n, exponent, 400_000);
             let chi_square: f64 =
                 observed.iter().zip(&expected).map(|(o, e)| (o - e) * (o - e) / e).sum();
-            // The chi-square mean equals the degrees of freedom, and the variance is twice that.
-            // Allow five standard deviations.
+            // The chi-square mean equals the degrees of freedom, and the variance is twice the
+            // mean. Allow five standard deviations.
             let freedom = (n - 1) as f64;
             let bound = freedom + 5.0 * (2.0 * freedom).sqrt() + 5.0;
             assert!(

@@ -15,7 +15,7 @@ use crate::{
         compare::median,
         interrupt::unless_signalled,
         open::open_gets,
-        report::{Setting, print},
+        report::{RunParams, print},
         target::{count::count, tikv::TikvTarget},
         workload::Workload,
     },
@@ -24,7 +24,8 @@ use crate::{
 /// Arguments of `bench sql-aggregates`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AggregatesArgs {
-    /// Number of rounds. Each round measures reads once without aggregates and once with them.
+    /// Number of rounds. Each round measures reads twice: without and with concurrent aggregate
+    /// queries.
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) rounds: u32,
     /// Number of aggregate queries to run concurrently.
@@ -38,9 +39,9 @@ pub(crate) struct AggregatesArgs {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct AggregatesReport {
     #[serde(flatten)]
-    pub(crate) setting: Setting,
-    /// The p99 read latency with aggregates relative to without them, as the median over all
-    /// rounds.
+    pub(crate) params: RunParams,
+    /// The median over all rounds of the p99 read latency with aggregate queries, divided by the
+    /// p99 without aggregate queries.
     pub(crate) p99_ratio_median: f64,
     /// The number of concurrent aggregate queries.
     pub(crate) aggregates: usize,
@@ -85,7 +86,7 @@ pub(crate) async fn measure_aggregates(
     let seconds = f64::from(args.rounds) * (load.warmup + load.seconds).as_secs_f64();
     let ratios = rounds.iter().map(|round| round.p99_ratio).collect();
     Ok(AggregatesReport {
-        setting: Setting::new(Workload::TxnRead, "tinykv", load.batch, &load),
+        params: RunParams::new(Workload::TxnRead, "tinykv", load.batch, &load),
         p99_ratio_median: median(ratios).unwrap_or(f64::NAN),
         aggregates: args.aggregates,
         aggregated_rows_per_s: (computed.get() * load.keys) as f64 / seconds,
@@ -93,7 +94,7 @@ pub(crate) async fn measure_aggregates(
     })
 }
 
-/// Runs aggregate queries back to back until `end`, counting them in `computed`.
+/// Runs aggregate queries back to back until `end`, and adds each finished query to `completed`.
 async fn count_until(end: Instant, target: &TikvTarget, computed: &Cell<u64>) -> Result<(), Error> {
     while clock::now() < end {
         count(target).await.map_err(|error| Error::Aggregate(error.to_string()))?;

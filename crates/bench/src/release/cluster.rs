@@ -29,8 +29,8 @@ use crate::{
 
 const PROGRAM: &str = "tinykv";
 
-/// How long to wait for a node to become ready. This is generous because stores read all their data
-/// after a crash.
+/// How long to wait for a node to become ready. The timeout is generous because a store reads all
+/// of its data after a crash.
 const READY_SECONDS: u64 = 120;
 
 /// The poll interval while waiting for a node to become ready.
@@ -126,8 +126,8 @@ impl Cluster {
         &self.security
     }
 
-    /// Generates TLS certificates for another local cluster. They are deleted together with this
-    /// cluster's data.
+    /// Generates TLS certificates for use by another local cluster. The files are deleted when this
+    /// cluster is dropped.
     pub(crate) async fn certificates(&self) -> Result<CertificateFiles, Error> {
         let directory = self.directory.join("tls");
         let dir = directory.display().to_string();
@@ -139,7 +139,7 @@ impl Cluster {
         Ok(CertificateFiles { ca, cert, key })
     }
 
-    /// Starts all stores without waiting for them to become ready. They must not already be
+    /// Starts all stores without waiting for them to become ready. The stores must not already be
     /// running.
     pub(crate) fn start_stores(&mut self) -> Result<(), Error> {
         self.stores.iter_mut().try_for_each(Node::start)
@@ -159,7 +159,7 @@ impl Cluster {
         self.stores.iter_mut().for_each(Node::reap);
     }
 
-    /// Returns the total size of the cluster's files that have `name` as a path component.
+    /// Returns the total size of the cluster's files whose path has a component equal to `name`.
     pub(crate) fn disk_bytes(&self, name: &str) -> u64 {
         fn sum(directory: &Path, name: &str, counts: bool) -> u64 {
             let entries = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -187,7 +187,7 @@ impl Drop for Cluster {
 }
 
 /// Returns a command that runs this binary. The user's `TINYKV_*` environment variables are
-/// removed, because they would skew the results.
+/// removed, because they would override settings and skew the results.
 fn program() -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     let names = std::env::vars_os().map(|(name, _)| name);

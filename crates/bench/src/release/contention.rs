@@ -1,9 +1,9 @@
 //! `tinykv bench contention`: measures throughput as more and more clients update the same key.
 //!
-//! Each transaction reads a counter and writes it back incremented by one. What matters is the
-//! shape of the curve: total throughput may be lower with many clients than with one, but it must
-//! level off. After each step the counter is checked against the acknowledged commits, because lost
-//! updates would make conflict handling look faster than it is.
+//! Each transaction reads a counter and writes it back incremented by one. Total throughput may be
+//! lower with many clients than with one client, but it should level off instead of collapsing.
+//! After each step the counter is checked against the acknowledged commits, because lost updates
+//! would inflate the throughput.
 
 use std::{fmt, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
         interrupt::unless_signalled,
         measure::measure,
         progress::Progress,
-        report::{Figures, Micros, print},
+        report::{WindowStats, Micros, print},
         run::generator,
         target::{cluster::ClusterHandle, txn::TxnTarget},
         workload::Workload,
@@ -44,7 +44,8 @@ pub(crate) struct ContentionArgs {
     /// Send up to this many requests per BatchCommands message instead of using unary calls.
     #[arg(long, value_name = "N", value_parser = parse_count)]
     pub(crate) batch: Option<usize>,
-    /// Always use two-phase commit. By default, one-phase commit is used where the store allows it.
+    /// Always use two-phase commit. By default, one-phase commit is used when the store supports
+    /// it.
     #[arg(long)]
     pub(crate) two_phase: bool,
     /// The TLS configuration for connections to the cluster.
@@ -58,7 +59,7 @@ struct Step {
     locking: &'static str,
     clients: usize,
     #[serde(flatten)]
-    figures: Figures,
+    stats: WindowStats,
     audit: Audit,
 }
 
@@ -108,7 +109,7 @@ async fn contend(args: &ContentionArgs, endpoints: &[String]) -> Result<Contenti
             let generator = generator(Workload::Contention, &load, &target);
             let measured = measure(&target, generator, &load.plan(load.warmup), &progress).await?;
             let audit = target.audit_counter(&measured.recording).await?;
-            steps.push(Step { locking: name, clients, figures: Figures::new(&measured), audit });
+            steps.push(Step { locking: name, clients, stats: WindowStats::new(&measured), audit });
         }
     }
     Ok(Contention { seconds: args.seconds.as_secs_f64(), steps })
@@ -118,7 +119,7 @@ impl fmt::Display for Contention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "transactions incrementing a single counter, {:.1} s per step", self.seconds)?;
         let max_throughput =
-            self.steps.iter().map(|step| step.figures.ops_per_s).fold(1.0, f64::max);
+            self.steps.iter().map(|step| step.stats.ops_per_s).fold(1.0, f64::max);
         let mut locking = "";
         for step in &self.steps {
             if locking != step.locking {
@@ -126,17 +127,17 @@ impl fmt::Display for Contention {
                 write!(f, "\n{locking}\n  clients  commits/s  {:30}", "")?;
                 write!(f, "  conflicts/commit       p50       p99  errors")?;
             }
-            let figures = &step.figures;
+            let stats = &step.stats;
             write!(
                 f,
                 "\n  {:>7} {:>10.0}  {:30}  {:>16.2} {:>9} {:>9}  {:>6}",
                 step.clients,
-                figures.ops_per_s,
-                "=".repeat((figures.ops_per_s / max_throughput * CHART_WIDTH).round() as usize),
-                figures.conflicts_per_op.unwrap_or(0.0),
-                Micros(figures.p50_us).to_string(),
-                Micros(figures.p99_us).to_string(),
-                figures.errors,
+                stats.ops_per_s,
+                "=".repeat((stats.ops_per_s / max_throughput * CHART_WIDTH).round() as usize),
+                stats.conflicts_per_op.unwrap_or(0.0),
+                Micros(stats.p50_us).to_string(),
+                Micros(stats.p99_us).to_string(),
+                stats.errors,
             )?;
             if !step.audit.is_consistent() {
                 write!(f, "  WRONG DATA: {}", step.audit)?;

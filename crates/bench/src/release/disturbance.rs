@@ -1,8 +1,9 @@
 //! Measures how a heavy background event, such as a compaction, affects foreground latency. The
 //! same load runs in a quiet baseline window and in a window disturbed by the event.
 //!
-//! The load is an open loop, so a stall is charged to every request that was due during it. Unless
-//! the caller sets a rate, it runs at half of the target's maximum throughput.
+//! The load is an open loop, so a stall adds to the latency of every request that was due during
+//! the stall. Unless the caller sets a rate, the load runs at half of the target's maximum
+//! throughput.
 
 use std::{fmt, future::Future, time::Duration};
 
@@ -16,7 +17,7 @@ use crate::{
         measure::{Measurement, measure},
         open::open_cluster,
         progress::Progress,
-        report::{Figures, Setting},
+        report::{WindowStats, RunParams},
         run::generator,
         target::{Target, tikv::TikvTarget},
         window::Plan,
@@ -31,18 +32,18 @@ const CAPACITY_WINDOW: Duration = Duration::from_secs(4);
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Disturbance {
     #[serde(flatten)]
-    pub(crate) setting: Setting,
+    pub(crate) params: RunParams,
     /// The p99 latency of the disturbed window, relative to the baseline.
     pub(crate) p99_ratio: f64,
     /// The throughput in the worst second of the disturbed window, as a fraction of the request
     /// rate.
     pub(crate) worst_second: f64,
-    pub(crate) quiet: Figures,
-    pub(crate) disturbed: Figures,
+    pub(crate) quiet: WindowStats,
+    pub(crate) disturbed: WindowStats,
 }
 
-/// Measures `workload` in a baseline window and then while `event` runs. The event starts with the
-/// second window and may outlast it.
+/// Measures `workload` in a baseline window, and again in a second window while `event` runs. The
+/// event starts with the second window and may run longer than that window.
 ///
 /// # Errors
 /// Returns any error from `event`, or `Interrupted` if a signal arrives.
@@ -55,14 +56,14 @@ pub(crate) async fn while_disturbed<T>(
     Baseline::measure(target, workload, load).await?.measure_during(event).await
 }
 
-/// A baseline window measured in advance. Callers with several events take all baselines first,
-/// because an event may keep the target busy long after it ends.
+/// A baseline window measured in advance. A caller that measures several events should measure all
+/// baselines first, because the target may stay busy long after an event ends.
 pub(crate) struct Baseline<'a> {
     target: &'a dyn Target,
     workload: Workload,
     load: LoadArgs,
     rate: f64,
-    quiet: Figures,
+    quiet: WindowStats,
 }
 
 impl<'a> Baseline<'a> {
@@ -89,8 +90,8 @@ impl<'a> Baseline<'a> {
         let Baseline { target, workload, load, rate, quiet } = self;
         let (disturbed, result) = tokio::join!(window(target, workload, &load, "disturbed"), event);
         let (disturbed, result) = (disturbed?, result?);
-        let setting = Setting::new(workload, target.name(), target.batch(), &load);
-        Ok((Disturbance::new(setting, rate, quiet, disturbed), result))
+        let params = RunParams::new(workload, target.name(), target.batch(), &load);
+        Ok((Disturbance::new(params, rate, quiet, disturbed), result))
     }
 }
 
@@ -99,7 +100,7 @@ async fn window(
     workload: Workload,
     load: &LoadArgs,
     name: &str,
-) -> Result<Figures, Error> {
+) -> Result<WindowStats, Error> {
     let generator = generator(workload, load, target);
     finished(measure(target, generator, &load.plan(load.warmup), &Progress::new(name)).await?)
 }
@@ -134,14 +135,14 @@ pub(crate) async fn open_loaded(
 }
 
 /// Returns a window's results, or `Interrupted` if a signal ended the window early.
-pub(crate) fn finished(measurement: Measurement) -> Result<Figures, Error> {
-    if measurement.interrupted { Err(Error::Interrupted) } else { Ok(Figures::new(&measurement)) }
+pub(crate) fn finished(measurement: Measurement) -> Result<WindowStats, Error> {
+    if measurement.interrupted { Err(Error::Interrupted) } else { Ok(WindowStats::new(&measurement)) }
 }
 
 impl Disturbance {
-    fn new(setting: Setting, rate: f64, quiet: Figures, disturbed: Figures) -> Disturbance {
+    fn new(params: RunParams, rate: f64, quiet: WindowStats, disturbed: WindowStats) -> Disturbance {
         Disturbance {
-            setting,
+            params,
             p99_ratio: disturbed.p99_us as f64 / quiet.p99_us.max(1) as f64,
             worst_second: disturbed.worst_interval_ops_per_s.unwrap_or(0.0) / rate,
             quiet,
@@ -152,11 +153,11 @@ impl Disturbance {
 
 impl fmt::Display for Disturbance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", self.setting)?;
-        for (what, figures) in [("baseline", &self.quiet), ("disturbed", &self.disturbed)] {
-            let (p50, p99) = (figures.p50_us as f64 / 1e3, figures.p99_us as f64 / 1e3);
-            let (max, errors) = (figures.max_us as f64 / 1e3, figures.errors);
-            let shed = figures.shed;
+        writeln!(f, "{}", self.params)?;
+        for (what, stats) in [("baseline", &self.quiet), ("disturbed", &self.disturbed)] {
+            let (p50, p99) = (stats.p50_us as f64 / 1e3, stats.p99_us as f64 / 1e3);
+            let (max, errors) = (stats.max_us as f64 / 1e3, stats.errors);
+            let shed = stats.shed;
             writeln!(
                 f,
                 "  {what:<12} p50 {p50:.2} ms  p99 {p99:.2} ms  max {max:.1} ms  {errors} errors, \

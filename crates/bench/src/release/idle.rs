@@ -21,8 +21,8 @@ use crate::{
     },
 };
 
-/// The maximum time to wait for the cluster to settle. The leaders of new regions are rebalanced at
-/// only a few tens per second.
+/// The maximum time to wait for background work to finish after the splits. The scheduler
+/// rebalances only a few dozen region leaders per second.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// The length of each CPU sample while waiting for the cluster to settle.
@@ -77,13 +77,14 @@ pub(crate) async fn run(args: IdleArgs, endpoints: &[String], json: bool) -> Res
     print(&unless_signalled(measure(&args, endpoints)).await?, json)
 }
 
-/// Measures idle usage. If `--regions` is set, then splits the regions and measures again.
+/// Measures the resource usage of the idle cluster. If `--regions` is set, splits the cluster into
+/// that many regions and measures again.
 ///
 /// # Errors
 /// Returns an error if the cluster is unreachable or its stores do not run on this machine.
 pub(crate) async fn measure(args: &IdleArgs, endpoints: &[String]) -> Result<IdleReport, Error> {
     let regions = args.regions.unwrap_or(1);
-    // The dataset only provides split keys, so it need not be loaded.
+    // The dataset is only used to choose split keys, so it is not loaded.
     let load = LoadArgs { keys: regions, security: args.security.clone(), ..LoadArgs::default() };
     let target = open_cluster(&load, endpoints).await?;
     let pids = &target.servers().pids;

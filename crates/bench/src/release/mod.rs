@@ -1,7 +1,7 @@
 //! Release benchmarks, built on [`crate::generator`].
 //!
-//! Each benchmark is a subcommand. [`gates`] runs them on temporary clusters and compares the
-//! results with the performance targets for a release.
+//! Each benchmark is a subcommand. [`gates`] runs the benchmarks on temporary clusters and compares
+//! the results with the performance targets for a release.
 
 pub(crate) mod aggregates;
 pub(crate) mod cluster;

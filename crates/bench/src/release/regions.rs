@@ -15,7 +15,7 @@ use crate::{
         measure::measure,
         open::open_cluster,
         progress::Progress,
-        report::{Figures, Setting, print},
+        report::{WindowStats, RunParams, print},
         target::{Target, tikv::TikvTarget},
         workload::{Generator, Workload},
     },
@@ -24,8 +24,8 @@ use crate::{
 /// Arguments of `bench regions`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RegionsArgs {
-    /// Comma-separated region counts to split the keys into, in ascending order. The splits are
-    /// permanent.
+    /// Comma-separated region counts to measure, in ascending order. The dataset is split into each
+    /// number of regions in turn. The splits are permanent.
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "1,1000,10000", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(crate) regions: Vec<u64>,
     #[command(flatten)]
@@ -42,14 +42,14 @@ pub(crate) struct Step {
     /// The stores' combined CPU time per write, relative to the first step.
     pub(crate) cpu_ratio: Option<f64>,
     #[serde(flatten)]
-    pub(crate) figures: Figures,
+    pub(crate) stats: WindowStats,
 }
 
 /// The report of `bench regions`.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Sweep {
     #[serde(flatten)]
-    pub(crate) setting: Setting,
+    pub(crate) params: RunParams,
     pub(crate) steps: Vec<Step>,
 }
 
@@ -66,18 +66,19 @@ pub(crate) async fn run(args: RegionsArgs, endpoints: &[String], json: bool) -> 
         let (generator, plan) =
             (writes(&target, &args.load, max_regions), args.load.plan(args.load.warmup));
         let measurement = measure(&target, generator, &plan, &progress).await?;
-        let figures = Figures::new(&measurement);
-        steps.push(Step::new(count, figures, steps.first().map(|step| &step.figures)));
+        let stats = WindowStats::new(&measurement);
+        steps.push(Step::new(count, stats, steps.first().map(|step| &step.stats)));
         if measurement.interrupted {
             break;
         }
     }
-    let setting = Setting::new(Workload::RawPut, target.name(), target.batch(), &args.load);
-    print(&Sweep { setting, steps }, json)
+    let params = RunParams::new(Workload::RawPut, target.name(), target.batch(), &args.load);
+    print(&Sweep { params, steps }, json)
 }
 
-/// Returns a generator of writes that cycle over `regions` equal key ranges. The sequence does not
-/// depend on the actual number of regions, so every step writes the same keys.
+/// Returns a generator of raw puts. The generator divides the dataset into `partitions` key ranges
+/// of equal size and writes to them round-robin. The key sequence does not depend on how many
+/// regions the cluster has, so every step writes the same keys.
 pub(crate) fn writes(target: &dyn Target, load: &LoadArgs, regions: u64) -> Generator {
     let chooser = KeyChooser::round_robin(load.keys, regions);
     Generator::new(Workload::RawPut, target.dataset(), chooser, 0, 0, load.seed)
@@ -95,12 +96,12 @@ pub(crate) async fn open_split(
 }
 
 impl Step {
-    fn new(regions: usize, figures: Figures, first: Option<&Figures>) -> Step {
-        let first = first.unwrap_or(&figures);
-        let ratio = figures.ops_per_s / first.ops_per_s.max(f64::MIN_POSITIVE);
-        let cpu_ratio = Option::zip(figures.server_cpu_us_per_op, first.server_cpu_us_per_op)
+    fn new(regions: usize, stats: WindowStats, first: Option<&WindowStats>) -> Step {
+        let first = first.unwrap_or(&stats);
+        let ratio = stats.ops_per_s / first.ops_per_s.max(f64::MIN_POSITIVE);
+        let cpu_ratio = Option::zip(stats.server_cpu_us_per_op, first.server_cpu_us_per_op)
             .map(|(cpu, first)| cpu / first);
-        Step { regions, ratio, cpu_ratio, figures }
+        Step { regions, ratio, cpu_ratio, stats }
     }
 }
 
@@ -109,18 +110,18 @@ impl fmt::Display for Sweep {
         let number = |value: Option<f64>| {
             value.map_or_else(|| "unknown".to_owned(), |value| format!("{value:.2}"))
         };
-        writeln!(f, "{}", self.setting)?;
+        writeln!(f, "{}", self.params)?;
         write!(f, "  regions      ops/s   ratio CPU us/op   ratio    p50 us    p99 us  errors")?;
-        for Step { regions, ratio, cpu_ratio, figures } in &self.steps {
+        for Step { regions, ratio, cpu_ratio, stats } in &self.steps {
             write!(
                 f,
                 "\n  {regions:>7} {:>10.0} {ratio:>7.2} {:>9} {:>7} {:>9} {:>9} {:>7}",
-                figures.ops_per_s,
-                number(figures.server_cpu_us_per_op),
+                stats.ops_per_s,
+                number(stats.server_cpu_us_per_op),
                 number(*cpu_ratio),
-                figures.p50_us,
-                figures.p99_us,
-                figures.errors
+                stats.p50_us,
+                stats.p99_us,
+                stats.errors
             )?;
         }
         Ok(())

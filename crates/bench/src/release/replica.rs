@@ -42,7 +42,8 @@ pub(crate) struct ReplicaReport {
     pub(crate) disturbance: Disturbance,
     /// The total size of the region's keys and values.
     pub(crate) bytes: u64,
-    /// The time from submitting the operator until the new replica is a caught-up voter.
+    /// The time from submitting the operator until the new replica has caught up and become a
+    /// voter.
     pub(crate) replica_seconds: f64,
     /// The transfer throughput in MB/s (10^6 bytes per second).
     pub(crate) mb_per_s: f64,
@@ -88,8 +89,8 @@ pub(crate) async fn measure_replica(
     Ok(ReplicaReport { disturbance, bytes, replica_seconds, mb_per_s })
 }
 
-/// Moves a follower to a store without a replica of the region. Returns the time until the new peer
-/// is a caught-up voter.
+/// Moves a follower to a store that has no replica of the region. Returns how long the new peer
+/// took to catch up and become a voter.
 async fn move_replica(pd: &Pd, region: u64) -> Result<Duration, Error> {
     let before = pd.region(region).await?;
     let leader = before.leader.unwrap_or_default();

@@ -1,6 +1,8 @@
-//! Measures the scheduler's timestamp (TSO) throughput and latency in three configurations: one
-//! stream per client, one stream shared by all clients (as the transactions of one process would
-//! share it), and one timestamp per message without batching.
+//! Measures the scheduler's timestamp (TSO) throughput and latency in three configurations:
+//!
+//! - Each client has its own stream.
+//! - All clients share one stream, like the transactions of a single process.
+//! - Each message requests a single timestamp, without batching.
 
 use std::{
     cell::RefCell,
@@ -80,8 +82,8 @@ pub(crate) async fn run(
     print(&unless_signalled(measure(&args, endpoints)).await?, json)
 }
 
-/// Measures each client count with one stream per client and with one shared stream, and then
-/// measures without batching.
+/// Measures each client count twice: with one stream per client, and with one shared stream. Then
+/// runs one more step without batching.
 ///
 /// # Errors
 /// Returns an error if the scheduler is unreachable or a timestamp request fails.

@@ -31,8 +31,8 @@ impl ClusterHandle {
         load: &LoadArgs,
     ) -> Result<ClusterHandle, Error> {
         let api_mode = match workload.table_part() {
-            // SQL layers do not use keyspaces, and an API V2 cluster also accepts their V1
-            // requests.
+            // SQL layers do not use keyspaces, so they send API V1 requests. An API V2 cluster
+            // accepts these requests too.
             Some(_) => Some(ApiMode::V1),
             // PD does not report the API mode, so trust the --api option if it is not the default.
             None => (load.api != ApiMode::V1).then_some(load.api),
@@ -67,8 +67,8 @@ impl ClusterHandle {
         self.state.api_mode
     }
 
-    /// Returns the API that matches the cluster's data. Returns raw if the cluster is empty or
-    /// accepts both APIs.
+    /// Returns the default API for the cluster: `Txn` if the cluster accepts only transactional
+    /// data, and `Raw` otherwise.
     fn api(&self) -> Api {
         match (self.api_mode(), self.state.key_mode) {
             (ApiMode::V1, Some(KeyMode::Txn)) => Api::Txn,

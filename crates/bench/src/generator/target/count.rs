@@ -1,5 +1,4 @@
-//! Runs a full-table `COUNT` through the coprocessor, one region at a time, as a SQL layer would
-//! push it down.
+//! Pushes a full-table `COUNT` down to the coprocessor, one region at a time, as a SQL layer would.
 
 use std::rc::Rc;
 
@@ -13,8 +12,7 @@ use super::{
 };
 use crate::{error::OpError, generator::sql};
 
-/// Counts the rows that match the filter in `sql::count_plan`, which requires scanning the whole
-/// table.
+/// Counts the rows that match the filter in `sql::count_plan`. The query does a full table scan.
 ///
 /// # Errors
 /// Returns an error if a store rejects a request or does not respond.

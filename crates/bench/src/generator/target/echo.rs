@@ -1,5 +1,5 @@
-//! The echo server as a target. It runs as a child process of this binary and is accessed exactly
-//! like a store.
+//! The echo server as a target. The server runs as a child process of this binary and is accessed
+//! exactly like a store.
 
 use std::{
     io::{BufRead, BufReader},
@@ -49,8 +49,8 @@ pub(crate) fn open(
     let mut process = EchoProcess(command.spawn().map_err(|error| failed(error.to_string()))?);
     let stdout = process.0.stdout.take().expect("child stdout should be piped");
     let mut address = String::new();
-    // This does not block for long: the server either prints its address at once or exits and
-    // closes the pipe.
+    // The read does not block for long, because the server either prints its address immediately or
+    // exits and closes the pipe.
     BufReader::new(stdout).read_line(&mut address).map_err(|error| failed(error.to_string()))?;
     let address = address.trim().to_owned();
     if address.is_empty() {

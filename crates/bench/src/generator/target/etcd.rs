@@ -1,14 +1,14 @@
 //! etcd as a target. The benchmark starts the members itself, on loopback and in temporary
 //! directories, with etcd's default settings (every put is fsynced).
 //!
-//! Gets use `Range` and are linearizable unless stale reads are requested. Puts use `Put`. Both are
-//! sent to the leader, which is the best case for etcd. Dropping the target stops the members and
-//! deletes their directories.
+//! Gets use `Range` and are linearizable unless stale reads are requested. Puts use `Put`. All
+//! requests go to the leader, because that is the best case for etcd. Dropping the target stops the
+//! members and deletes their directories.
 //!
-//! A transaction is a `Txn` that commits only if none of its written keys has changed since it
-//! began, and is retried otherwise. This is the same guarantee that tinykv gives. A write-only
-//! transaction begins at the latest revision this client has seen, which saves a round trip and is
-//! again the best case for etcd.
+//! A transaction is a `Txn` request that commits only if none of the keys it writes has changed
+//! since the transaction began. On a conflict, the transaction is retried. tinykv gives the same
+//! guarantee. A write-only transaction begins at the latest revision that this client has seen.
+//! This saves a round trip, again in etcd's favour.
 
 use std::{
     cell::Cell,
@@ -280,8 +280,8 @@ impl Connection for EtcdConnection {
     }
 }
 
-/// The processes and data directory of an etcd cluster. Dropping it kills the processes and deletes
-/// the directory.
+/// The processes and data directory of an etcd cluster. On drop, the processes are killed and the
+/// directory is deleted.
 struct Members {
     directory: PathBuf,
     members: Vec<Member>,
@@ -325,7 +325,7 @@ impl Members {
         Ok(members)
     }
 
-    /// Waits until every member knows a leader, and returns the leader's address.
+    /// Waits until every member reports a leader, and returns the leader's address.
     async fn leader(&mut self) -> Result<String, Error> {
         let deadline = clock::now() + Duration::from_secs(READY_SECONDS);
         loop {

@@ -1,10 +1,11 @@
 //! Benchmark targets: the traits that the load loops and reports use, and their implementations.
 //!
 //! A target provides one of two kinds of connection. Each clone of a [`Connection`] carries one
-//! request at a time (unary gRPC). A [`BatchConnection`] carries messages of many requests, whose
-//! responses may arrive in any order. The load loops are generic over both, so there is no virtual
-//! call per request. Run-level code uses the object-safe [`Target`] trait. The loops treat a
-//! transaction as one request on a [`Connection`], however many RPCs it takes.
+//! request at a time (unary gRPC). A [`BatchConnection`] carries many requests per message, and the
+//! responses may arrive in any order. The load loops are generic over the connection type, so there
+//! is no virtual call per request. Code that sets up a run uses the object-safe [`Target`] trait.
+//! The loops treat a transaction as one request on a [`Connection`], however many RPCs the
+//! transaction takes.
 //!
 //! Invariant: a request is `Ok` only if the response reports success and, for reads, the value's
 //! checksum matches its key.
@@ -73,8 +74,8 @@ pub(crate) trait BatchConnection: Clone + 'static {
     /// Waits until at least one request has completed, then moves all completions to `out`.
     fn completed(&self, out: &mut Vec<Completion>) -> impl Future<Output = ()>;
 
-    /// Abandons all in-flight requests and returns their start times. Later responses to them are
-    /// ignored.
+    /// Abandons all in-flight requests and returns their start times. Responses that arrive later
+    /// are ignored.
     fn abandon(&self) -> Vec<Instant>;
 }
 
@@ -90,9 +91,9 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    /// Discovers the servers of `client`'s cluster from `stores`, a list of (service address,
-    /// status address) pairs. If the user gave `pids` or `status`, they are used instead of the
-    /// discovered values.
+    /// Discovers the server processes and status addresses of `client`'s cluster. `stores` lists
+    /// (service address, status address) pairs. Non-empty `pids` or `status` lists come from the
+    /// user and override discovery.
     pub(crate) fn find(
         client: &Client,
         stores: Vec<(String, String)>,
@@ -145,8 +146,8 @@ pub(crate) trait Target {
         None
     }
 
-    /// Finishes a run after its last window. Waits for background work to complete, and audits the
-    /// data if the workload supports that.
+    /// Finishes a run after the last window. Waits for background work to complete, and audits the
+    /// data if the workload has an audit.
     fn finish_run<'a>(
         &'a self,
         _last: &'a Recording,

@@ -15,13 +15,13 @@ use crate::{error::OpError, generator::clock};
 /// The maximum number of characters of a server error to include in a message.
 const ERROR_CHARS_MAX: usize = 200;
 
-/// The leading error fields that the store responses used here have in common. Decoding a full
-/// response would cost more than the request itself.
+/// The error fields that the store responses used here have in common. Only these fields are
+/// decoded, because decoding a full response would cost more than sending the request.
 #[derive(Clone, PartialEq, Message)]
 struct ResponseErrors {
     #[prost(message, optional, tag = "1")]
     region_error: Option<errorpb::Error>,
-    /// In responses to writes, the error that caused the rejection.
+    /// The error with which the store rejected a write. Only meaningful in write responses.
     #[prost(bytes = "bytes", tag = "2")]
     refusal: Bytes,
 }
@@ -102,8 +102,8 @@ impl PassthroughConnection {
 }
 
 impl Expected {
-    /// Checks a response. Returns the region error if it has one, `None` on success, and an error
-    /// otherwise.
+    /// Checks a response. Returns `Ok(None)` on success, `Ok(Some(_))` for a region error, and
+    /// `Err` for any other failure.
     fn check(self, response: &Bytes) -> Result<Option<errorpb::Error>, OpError> {
         let unreadable = |error: prost::DecodeError| OpError::Rejected(error.to_string());
         let (region_error, rejection) = match self {

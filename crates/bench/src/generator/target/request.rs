@@ -9,8 +9,8 @@ use crate::{
     },
 };
 
-/// Returns the error for an operation, such as a transaction, that cannot be sent as a single
-/// request.
+/// Returns the error for an operation that cannot be sent as a single request, such as a
+/// transaction.
 pub(super) fn unsupported_op() -> OpError {
     OpError::Rejected("operation is not supported on a single-request connection".to_owned())
 }

@@ -1,9 +1,10 @@
 //! A cache that maps keys to the stores that serve them.
 //!
 //! The tinykv client locates regions and updates its own cache from region errors. A [`Route`]
-//! stores the result in a form that needs only one lookup per request: the connections to the
-//! leader's store, and the pre-encoded request context. A route is kept until a store rejects it.
-//! The echo server has one fixed route for all keys and no client.
+//! caches everything needed to send a request to a region, so each request needs only one lookup. A
+//! route holds the connections to the leader's store and the pre-encoded request context. A route
+//! is kept until a store rejects it. The echo server has one fixed route for all keys and no
+//! client.
 //!
 //! Invariant: the routes in the table never overlap. A key that falls into a gap must be looked up
 //! through the client.
@@ -69,7 +70,7 @@ impl Store {
 pub(crate) struct Route {
     /// The region's key range, in request key encoding.
     range: KeyRange,
-    /// The tinykv client's identifier for this route, used to report errors back to it.
+    /// The tinykv client's identifier for this route, used to report errors to the client.
     target: Target,
     /// The context to send with every request.
     pub(crate) context: kvrpcpb::Context,
@@ -128,7 +129,7 @@ pub(crate) struct Routes {
     stores: RefCell<HashMap<StoreId, Rc<Store>>>,
     /// The client that locates regions, or `None` for the echo server.
     client: Option<Client>,
-    /// Serializes lookups, so that concurrent requests for the same region reuse the first result.
+    /// Serializes lookups, so that concurrent requests for the same region share one lookup.
     lookup_lock: Mutex<()>,
 }
 
@@ -193,8 +194,8 @@ impl Routes {
         }
     }
 
-    /// Evicts all routes to an unreachable store, so that they are looked up again on next use.
-    /// Does nothing for fixed routes.
+    /// Evicts all routes to an unreachable store, so that the next request looks up the leader
+    /// again. Does nothing for fixed routes.
     pub(crate) fn forget(&self, store: StoreId) {
         let Some(client) = &self.client else { return };
         self.table.borrow_mut().0.retain(|route| {
@@ -218,15 +219,15 @@ impl Routes {
             .map_err(|error| OpError::Region(error.to_string()))
     }
 
-    /// Returns a fresh route for `key`. Uses the cached route unless it is `rejected`, and
-    /// otherwise asks the client.
+    /// Returns a route for `key` other than `rejected`. Uses the cache if possible, and falls back
+    /// to a lookup through the client.
     pub(crate) async fn find_other(
         &self,
         key: &[u8],
         rejected: Option<&Rc<Route>>,
     ) -> Result<Rc<Route>, OpError> {
         let _guard = self.lookup_lock.lock().await;
-        // Another task may have refreshed the route while this one waited for the lock.
+        // Another task may have refreshed the route while this task waited for the lock.
         let cached = self.find(key);
         if let Some(route) =
             cached.filter(|route| rejected.is_none_or(|old| !Rc::ptr_eq(route, old)))
@@ -288,8 +289,8 @@ pub(super) async fn recover(
         return Err(OpError::Region(error.message));
     }
     let reason = routes.on_region_error(&route, error)?;
-    // Retry a stale route immediately the first time. After that, back off to let the scheduler
-    // catch up.
+    // On the first attempt, retry a stale route immediately. On later attempts, back off to let the
+    // scheduler catch up.
     if reason != BackoffReason::Route || 1 < attempt {
         tokio::time::sleep(backoff(attempt)).await;
     }

@@ -20,13 +20,13 @@ pub(crate) struct SnapshotReads {
     /// The snapshot timestamp. Reads see all commits at or before it.
     pub(super) version: u64,
     pub(super) read_method: ReadMethod,
-    /// The client snapshot used to read locked keys, and the key layout needed to derive user keys
-    /// for it. `None` for the echo server, which has no locks.
+    /// The client snapshot used to read locked keys, and the layout that converts request keys to
+    /// user keys. `None` for the echo server, which has no locks.
     client: Option<(Snapshot, KeyLayout)>,
 }
 
 impl SnapshotReads {
-    /// Creates reads at `snapshot`, for request keys in `layout`.
+    /// Returns the parameters for reading at `snapshot`, with request keys in `layout`.
     pub(super) fn new(
         snapshot: Snapshot,
         layout: KeyLayout,
@@ -39,7 +39,7 @@ impl SnapshotReads {
         }
     }
 
-    /// Creates KvGet reads for the echo server, which has no data or locks.
+    /// Returns the parameters for KvGet reads from the echo server, which has no data or locks.
     pub(crate) fn for_echo() -> SnapshotReads {
         SnapshotReads { version: 1, read_method: ReadMethod::Get, client: None }
     }

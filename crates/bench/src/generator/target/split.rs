@@ -27,8 +27,8 @@ pub(super) fn split_keys(dataset: &Dataset, regions: u64) -> Vec<Bytes> {
     keys
 }
 
-/// Splits regions at `keys`, which must be sorted. Works from right to left, so that the part still
-/// to be split keeps its current leader.
+/// Splits regions at `keys`, which must be sorted. Splits from right to left, so that the range
+/// that still needs splitting keeps its current leader.
 pub(super) async fn split(routes: &Routes, keys: &[Bytes]) -> Result<(), OpError> {
     for keys in keys.rchunks(KEYS_PER_REQUEST) {
         let mut rest = keys;

@@ -45,8 +45,8 @@ const KEYS: u64 = 2_000;
 struct State {
     /// Each region with the ID of its leader's store.
     regions: Vec<(metapb::Region, u64)>,
-    /// Stale leaders that the scheduler reports instead of the real ones, as store IDs by region
-    /// ID.
+    /// Maps region IDs to stale leader store IDs. The scheduler reports these instead of the real
+    /// leaders.
     stale_leaders: BTreeMap<u64, u64>,
     addresses: BTreeMap<u64, String>,
     down: Option<u64>,
@@ -331,7 +331,7 @@ impl Tikv for FakeStore {
         Ok(Response::new(kvrpcpb::RawBatchPutResponse { region_error, ..Default::default() }))
     }
 
-    /// Responds to each message in reverse order, split across two response messages.
+    /// Returns the responses to each message in reverse order, split across two response messages.
     async fn batch_commands(
         &self,
         request: Request<Streaming<proto::Batch>>,
@@ -474,8 +474,8 @@ fn store_failure_only_fails_in_flight_requests() {
         });
         let recording = &measurement.recording;
         assert_eq!(recording.errors.total(), recording.errors.rpc);
-        // There are 16 requests in flight. A broken stream also fails some that were sent before
-        // the break was detected.
+        // The 16 in-flight requests may fail. A broken stream also fails requests that were sent
+        // before the client detected the break.
         assert!((1..=64).contains(&recording.errors.rpc), "{:?}", recording.errors);
         assert!(recording.ops > 0);
     }

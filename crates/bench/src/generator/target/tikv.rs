@@ -62,9 +62,11 @@ pub(crate) struct TikvOptions {
     pub(crate) connections: usize,
     /// The number of requests per message, or `None` for unary requests.
     pub(crate) batch: Option<usize>,
-    /// Server process IDs given by the user. If empty, they are detected automatically.
+    /// Server process IDs given by the user. If the list is empty, the processes are detected
+    /// automatically.
     pub(crate) server_pids: Vec<u32>,
-    /// Status addresses given by the user. If empty, they are taken from the scheduler.
+    /// Status addresses given by the user. If the list is empty, the addresses come from the
+    /// scheduler.
     pub(crate) status: Vec<String>,
 }
 
@@ -160,7 +162,7 @@ impl TikvTarget {
         TikvTarget { name, ..self }
     }
 
-    /// Attaches `owned` to the target, so that they are dropped together.
+    /// Attaches `owned` to the target, so that it is dropped with the target.
     pub(super) fn owning(self, owned: Box<dyn std::any::Any>) -> TikvTarget {
         TikvTarget { _owned: Some(owned), ..self }
     }
@@ -234,8 +236,7 @@ pub(crate) struct TikvConnection {
     dataset: Rc<Dataset>,
     reads: Option<SnapshotReads>,
     index: usize,
-    /// The client for the most recently used store. It is cached because cloning a client
-    /// allocates.
+    /// The gRPC client for the most recently used store, cached because cloning a client allocates.
     client: Option<(StoreId, UnaryClient)>,
 }
 

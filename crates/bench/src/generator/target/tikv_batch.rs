@@ -2,15 +2,15 @@
 //! and store.
 //!
 //! In-flight requests are kept in slots. A request ID combines the slot index with the slot's use
-//! count, so late or duplicate responses can be detected. One task per stream reads responses in
-//! any order and grouping, frees their slots, and appends the completions to a list that the load
-//! loop drains. No task or channel is created per request.
+//! count, so late or duplicate responses can be detected. One task per stream reads the responses,
+//! which may arrive in any order and grouping. The task frees their slots and appends the
+//! completions to a list that the load loop drains. No task or channel is created per request.
 //!
 //! When a stream breaks, all of its in-flight requests fail and the stream is reopened. A request
-//! that gets a region error leaves the fast path: it keeps its slot, and a separate task refreshes
-//! the route and resends it in a message by itself. A read that encounters a lock is also handled
-//! by a separate task. The writes of read-modify-write operations are batched together if their
-//! reads completed in the same response message.
+//! that gets a region error leaves the fast path. The request keeps its slot, while a separate task
+//! refreshes the route and resends the request in a message of its own. A read that encounters a
+//! lock is also handled by a separate task. The writes of read-modify-write operations are batched
+//! together if their reads completed in the same response message.
 
 use std::{
     cell::RefCell,
@@ -48,9 +48,9 @@ use crate::{
 /// The delay before reopening a broken stream.
 const REOPEN_PAUSE: Duration = Duration::from_millis(100);
 
-/// The capacity of a stream's send queue, in messages. Requests fail if it is full. The queue never
-/// holds more messages than there are requests in flight, and the load loops keep that well below
-/// this limit.
+/// The capacity of a stream's send queue, in messages. Requests fail if the queue is full. The
+/// queue never holds more messages than there are requests in flight, and the load loops normally
+/// keep far fewer requests than this in flight.
 const MESSAGES_WAITING_MAX: usize = 16 << 10;
 
 /// A batched connection, consisting of one `BatchCommands` stream to each store.
@@ -80,7 +80,7 @@ struct Slot {
 struct InFlight {
     op: Op,
     began: Instant,
-    /// The route that the request was sent on, or `None` while it is not on any stream.
+    /// The route that the request was sent on, or `None` while the request is not on any stream.
     route: Option<Rc<Route>>,
     /// The number of region errors that the request has received.
     attempt: u32,
@@ -117,14 +117,14 @@ impl Slots {
         u64::from(slot.uses) << 32 | u64::from(index)
     }
 
-    /// Returns the request with the given ID, or `None` if it is no longer in flight.
+    /// Returns the request with the given ID, or `None` if the request is no longer in flight.
     fn get(&mut self, id: u64) -> Option<&mut InFlight> {
         let slot = self.slots.get_mut((id & u64::from(u32::MAX)) as usize)?;
         slot.request.as_mut().filter(|_| u64::from(slot.uses) == id >> 32)
     }
 
-    /// Removes the request with the given ID and frees its slot. Returns `None` if it is no longer
-    /// in flight.
+    /// Removes the request with the given ID and frees its slot. Returns `None` if the request is
+    /// no longer in flight.
     fn remove(&mut self, id: u64) -> Option<InFlight> {
         self.get(id)?;
         let index = (id & u64::from(u32::MAX)) as u32;
@@ -303,8 +303,8 @@ impl Inner {
         true
     }
 
-    /// Completes the request with the given ID. Does nothing if it was already completed or
-    /// abandoned.
+    /// Completes the request with the given ID. Does nothing if the request was already completed
+    /// or abandoned.
     fn end(&self, id: u64, result: Result<(), OpError>) {
         let request = self.slots.borrow_mut().remove(id);
         self.done.borrow_mut().extend(request.map(|request| request.complete(result)));
@@ -326,7 +326,8 @@ impl Inner {
                 }
                 Outcome::Done(Err(OpError::Locked)) => {
                     let key = request.op.key().cloned().unwrap_or_default();
-                    // The request is no longer on a stream, so a stream failure must not fail it.
+                    // The request is no longer on a stream. Clear its route so that a broken stream
+                    // does not fail the request.
                     request.route = None;
                     drop(slots);
                     BatchStream(self.clone()).read_locked(id, key);
@@ -372,8 +373,8 @@ impl Inner {
         }
     }
 
-    /// Handles a broken stream. Fails its in-flight requests and evicts the store's routes, because
-    /// its regions may have new leaders.
+    /// Handles a broken stream. Fails the stream's in-flight requests and evicts all routes to the
+    /// store, because the store's regions may have new leaders.
     fn broken(&self, store: &Store, reason: &OpError) {
         let requests = self.slots.borrow_mut().remove_all(|request| request.is_on(store));
         let failed = requests.into_iter().map(|request| request.complete(Err(reason.clone())));

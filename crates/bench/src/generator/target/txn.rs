@@ -6,8 +6,8 @@
 //! attempts, and [`Target::conflicts`] counts the retries. Any other error fails the operation,
 //! because the client has already done its own retries.
 //!
-//! As for all targets, dataset keys are request keys. The client expects user keys, which omit the
-//! keyspace prefix.
+//! The dataset holds request keys, which include the keyspace prefix. The client expects user keys,
+//! which omit the prefix, so this module converts between the two.
 
 use std::{cell::Cell, collections::BTreeMap, rc::Rc};
 
@@ -107,8 +107,8 @@ impl TxnTarget {
         Ok(())
     }
 
-    /// Compares the counter used by [`Op::Increment`] with the increments acknowledged since it was
-    /// reset.
+    /// Checks that the counter used by [`Op::Increment`] matches the number of increments
+    /// acknowledged since the counter was reset.
     pub(crate) async fn audit_counter(&self, recording: &Recording) -> Result<Audit, Error> {
         let snapshot = self.snapshot().await?;
         let key = self.connection().counter();
@@ -225,7 +225,7 @@ impl Target for TxnTarget {
 struct Counts {
     /// The number of transaction retries due to conflicts.
     conflicts: Cell<u64>,
-    /// The number of transfer attempts, used to give each a unique history key.
+    /// The number of transfer attempts so far, used to give each attempt a unique history key.
     transfers: Cell<u64>,
 }
 
@@ -245,7 +245,7 @@ pub(crate) struct TxnConnection {
     dataset: Rc<Dataset>,
     counts: Rc<Counts>,
     bank: Bank,
-    /// The timestamp at which the target was opened. It serves as a unique run ID.
+    /// The timestamp at which the target was opened, used as a unique run ID.
     run: TimeStamp,
 }
 
@@ -339,7 +339,7 @@ impl TxnConnection {
             }
         }
         if self.locking == Locking::Pessimistic && 1 < writes.len() {
-            // Lock all keys in one batch instead of one at a time on each put.
+            // Lock all keys in one batch. Otherwise each put would lock its key separately.
             txn.lock_keys(writes.iter().map(|(key, _)| self.user_key(key))).await?;
         }
         for (key, value) in writes {

@@ -1,20 +1,22 @@
 //! A specialised protobuf encoder for requests, and the gRPC codec that sends them.
 //!
-//! A generated request struct takes 430 bytes (600 in a batch). It is built, moved through a dozen
-//! layers and traversed twice during encoding, which would account for a third of the load
+//! A generated request struct takes 430 bytes (600 in a batch). Each struct is built, moved through
+//! a dozen layers and traversed twice during encoding. That work would take a third of the load
 //! generator's CPU time. This module instead writes a request directly to bytes. The context is the
-//! same for all requests to a region, so it is encoded in advance. Responses are decoded by the
-//! generated code.
+//! same for all requests to a region, so the context is encoded in advance. Responses are decoded
+//! by the generated code.
 //!
-//! The codec differs from the default one in its small initial buffers, which use the allocator's
-//! fast path. All targets use this module to send requests, although etcd uses generated messages.
+//! Unlike the default codec, this codec starts with small buffers, which use the allocator's fast
+//! path. All targets send their requests through this module, although the etcd target uses
+//! generated messages.
 //!
-//! This encoder would not benefit the tinykv client. It borrows keys and values that outlive the
-//! request, and it knows the route in advance. The client must own each request in order to split
-//! it or retry it elsewhere. It also picks a route per attempt, in a core that is independent of
-//! protobuf, so it would still have to encode the context every time.
+//! The tinykv client would not benefit from this encoder. The encoder relies on borrowed keys and
+//! values that outlive the request, and on a route that is known in advance. The client must own
+//! each request in order to split it or retry it elsewhere. The client also picks a new route for
+//! each attempt, in code that is independent of protobuf. It would therefore still have to encode
+//! the context every time.
 //!
-//! The tests check that the output is byte-for-byte identical to that of the generated encoder.
+//! The tests check that the output is byte-for-byte identical to the generated encoder's output.
 
 use std::marker::PhantomData;
 
@@ -199,8 +201,8 @@ fn put_fields(request: Request<'_>, out: &mut impl BufMut) {
             put_varint(tag(QUERY_RANGE, LENGTH), out);
             put_varint(point_range_len(key) as u64, out);
             put_bytes(RANGE_START, key, out);
-            // The exclusive end key is the key followed by a zero byte, which is its immediate
-            // successor.
+            // The exclusive end key is the key's immediate successor: the key followed by a zero
+            // byte.
             put_varint(tag(RANGE_END, LENGTH), out);
             put_varint(key.len() as u64 + 1, out);
             out.put_slice(key);
@@ -276,7 +278,8 @@ impl<E, D> Default for WireCodec<E, D> {
     }
 }
 
-/// Returns settings for buffers that start small, which suits most messages, and grow on demand.
+/// Returns the buffer settings. Buffers start small, because most messages are small, and grow on
+/// demand.
 fn buffer_settings() -> BufferSettings {
     const BUFFER_BYTES: usize = 512;
     const YIELD_BYTES: usize = 32 << 10;

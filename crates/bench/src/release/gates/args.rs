@@ -23,11 +23,12 @@ pub(crate) struct GatesArgs {
     /// Number of alternating rounds in each comparison.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) rounds: u32,
-    /// Duration of one measurement, in seconds. Some stages use a multiple of it.
+    /// Duration of one measurement, in seconds. Some stages measure for a multiple of this
+    /// duration.
     #[arg(long, default_value = "3", value_name = "S", value_parser = parse_seconds)]
     pub(crate) seconds: Duration,
     /// Divide region counts and data sizes by this factor for a quick trial run. The release
-    /// targets do not apply to such a run.
+    /// targets do not apply to a scaled-down run.
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub(crate) scale_down: u64,
     /// Directory for the clusters' temporary data, which takes several GiB. Defaults to the
@@ -43,8 +44,8 @@ pub(crate) enum Stage {
     Gets,
     /// Put throughput, CPU cost and latency relative to etcd (gates G6 to G10).
     Puts,
-    /// Fsyncs per put, and put performance on 1,000 and 10,000 regions relative to one (gates G12,
-    /// G16 and G19).
+    /// Fsyncs per put, and put performance with 1,000 and 10,000 regions relative to a single
+    /// region (gates G12, G16 and G19).
     Regions,
     /// Resource usage and restart time with 10,000 idle regions (gates G17, G18 and G26).
     Idle,

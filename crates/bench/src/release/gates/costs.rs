@@ -64,8 +64,8 @@ pub(super) async fn tls(args: &GatesArgs) -> Measured {
     Ok(gates)
 }
 
-/// Measures put latency during a backup, and restore throughput. Uses a single store, so that the
-/// data is written to disk only once.
+/// Measures put latency during a backup, and restore throughput. Uses a single store, so that
+/// replication does not multiply the disk writes.
 pub(super) async fn backup(args: &GatesArgs) -> Measured {
     const ONE: [&str; 1] = ["replication.max-replicas=1"];
     let backup_dir = InMemory::create()?;
@@ -90,8 +90,8 @@ pub(super) async fn backup(args: &GatesArgs) -> Measured {
         during_backup.quiet.p99_us as f64 / 1e3,
         mb_per_s(took)
     );
-    // A raw backup taken during writes is not a consistent snapshot. Take another now that writes
-    // have stopped, so that the checksums can be compared.
+    // A raw backup taken during writes is not a consistent snapshot. Take a second backup now that
+    // writes have stopped, so that the original and restored checksums can be compared.
     timed(&cluster, &["backup", &dir]).await?;
     let before = checksum(&cluster).await?;
     drop((target, cluster));
@@ -128,8 +128,8 @@ async fn checksum(cluster: &Cluster) -> Result<client::Checksum, Error> {
     Ok(client.raw().checksum(KeyRange::all()).await?)
 }
 
-/// A temporary directory on tmpfs, deleted on drop. Backups are stored there so that their writes
-/// do not compete for the disk.
+/// A temporary directory on tmpfs, deleted on drop. Backups are written to tmpfs so that they do
+/// not compete with the store for the disk.
 struct InMemory(PathBuf);
 
 impl InMemory {

@@ -16,8 +16,8 @@ use crate::{
     release::cluster::Cluster,
 };
 
-/// The number of readers, each of which reads a different key. Their starts are staggered, because
-/// a single reader's exponential backoff would make the measurement too coarse.
+/// The number of readers. Each reader reads a different key. The readers start `STAGGER` apart,
+/// because a single reader's exponential backoff would make the measurement too coarse.
 const READERS: u64 = 16;
 const STAGGER: Duration = Duration::from_millis(30);
 
@@ -32,11 +32,11 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) struct RecoveryTimes {
     /// The time until the first reader succeeded.
     pub(super) first: Duration,
-    /// The time until the last reader succeeded. It may read from another region than the first.
+    /// The time until the last reader succeeded. The readers' keys may be in different regions.
     pub(super) last: Duration,
 }
 
-/// Kills all stores at once, restarts them, and reads keys of `load` until every reader succeeds.
+/// Kills all stores at once, restarts them, and reads dataset keys until every reader succeeds.
 pub(super) async fn after_kill(
     cluster: &mut Cluster,
     load: &LoadArgs,
@@ -69,8 +69,8 @@ pub(super) async fn after_kill(
     Ok(RecoveryTimes { first, last })
 }
 
-/// Waits for `after`, then retries a read until it succeeds. Returns the time since `began`, or
-/// `None` on timeout.
+/// Sleeps for `delay`, then retries a read until it succeeds. Returns the time since `restarted`,
+/// or `None` on timeout.
 async fn read(
     mut connection: impl Connection,
     op: Op,

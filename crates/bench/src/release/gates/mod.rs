@@ -1,8 +1,9 @@
 //! `tinykv bench gates`: checks the performance targets for a release on temporary clusters.
 //!
-//! Each gate is either a ratio of two measurements from the same run, or an absolute bound that
-//! applies to any machine. Each stage starts the processes it needs, all on one disk, and stops
-//! them afterwards. `stages.rs` defines the measurements.
+//! A gate is a measured value with a target. The value is either a ratio of two measurements from
+//! the same run, or an absolute number whose target applies to any machine. Gates are grouped into
+//! stages. Each stage starts the processes it needs, all on one disk, and stops them afterwards.
+//! `stages.rs` defines the measurements.
 
 pub(crate) mod args;
 mod costs;

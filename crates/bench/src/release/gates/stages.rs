@@ -18,7 +18,7 @@ use crate::{
         measure::measure,
         open::{open_cluster, open_gets},
         progress::Progress,
-        report::{Figures, Setting},
+        report::{WindowStats, RunParams},
         run::{generator, run_comparison},
         target::Target,
         workload::Workload,
@@ -112,8 +112,8 @@ pub(super) async fn puts(args: &GatesArgs) -> Measured {
     ] {
         let at_rate = puts(&format!("--clients 64 --rate {:.0}", capacity / 2.0)).await?;
         let what = format!("puts at half of {system} capacity: p99 relative to etcd");
-        let p99 = |figures: fn(&Round) -> &Figures| {
-            mean(&at_rate, |round| figures(round).p99_us as f64) / 1e3
+        let p99 = |stats: fn(&Round) -> &WindowStats| {
+            mean(&at_rate, |round| stats(round).p99_us as f64) / 1e3
         };
         let (ours, theirs) = (p99(|round| &round.ours), p99(|round| &round.theirs));
         let note =
@@ -124,15 +124,15 @@ pub(super) async fn puts(args: &GatesArgs) -> Measured {
     Ok(gates)
 }
 
-/// Measures fsyncs per put, and the throughput and CPU cost of many regions relative to one (gates
-/// G12, G16 and G19).
+/// Measures fsyncs per put, and compares throughput and CPU cost on many regions with a single
+/// region (gates G12, G16 and G19).
 pub(super) async fn regions(args: &GatesArgs) -> Measured {
     let one = unless_signalled(args.cluster(STORES, &[])).await?;
     let mut gates = Vec::new();
     for (clients, bar) in [(1, 1.0), (64, 0.15), (256, 0.05)] {
         let load = args.load(&format!("--clients {clients}"));
-        let figures = measure_puts(&one, &load).await?;
-        let syncs = or_nan(figures.syncs_per_put) / STORES as f64;
+        let stats = measure_puts(&one, &load).await?;
+        let syncs = or_nan(stats.syncs_per_put) / STORES as f64;
         let what = format!("fsyncs per put per replica, {clients} clients");
         gates.push(Gate::new("G12", what, Threshold::AtMost(bar), syncs));
     }
@@ -358,7 +358,7 @@ pub(super) async fn neighbors(args: &GatesArgs) -> Measured {
     let report = measure_neighbors(&neighbors_args, &cluster.endpoints()).await?;
     let p99 = |what: &str, disturbance: &Disturbance| {
         let what = format!("{what} with 64 noisy neighbors: p99 relative to baseline");
-        let ms = |figures: &Figures| figures.p99_us as f64 / 1e3;
+        let ms = |stats: &WindowStats| stats.p99_us as f64 / 1e3;
         let (disturbed, baseline) = (ms(&disturbance.disturbed), ms(&disturbance.quiet));
         let note = format!("{disturbed:.1} ms vs {baseline:.1} ms baseline");
         Gate::new("", what, Threshold::AtMost(5.0), disturbance.p99_ratio).with_note(note)
@@ -399,8 +399,8 @@ pub(super) async fn slow_disk(args: &GatesArgs) -> Measured {
             compare::run(&slow, &quick, generate, load.plan(load.warmup), args.rounds).await?;
         let comparison = summary(&load, rounds);
         let what = format!("fsync +2 ms, {what}: relative throughput");
-        let p50 = |figures: fn(&Round) -> &Figures| {
-            mean(&comparison, |round| figures(round).p50_us as f64) / 1e3
+        let p50 = |stats: fn(&Round) -> &WindowStats| {
+            mean(&comparison, |round| stats(round).p50_us as f64) / 1e3
         };
         let (ours, theirs) = (p50(|round| &round.ours), p50(|round| &round.theirs));
         let gate = throughput_gate("", &what, Threshold::None, &comparison);
@@ -433,7 +433,7 @@ async fn compare_with(
 }
 
 /// Measures raw puts on one cluster, without a baseline.
-async fn measure_puts(cluster: &Cluster, load: &LoadArgs) -> Result<Figures, Error> {
+async fn measure_puts(cluster: &Cluster, load: &LoadArgs) -> Result<WindowStats, Error> {
     let target = open_cluster(load, &cluster.endpoints()).await?;
     let generator = generator(Workload::RawPut, load, &target);
     let progress = Progress::new("puts");
@@ -449,10 +449,10 @@ async fn restart(cluster: &mut Cluster, load: &LoadArgs, with: &str) -> Result<G
 
 /// Summarises the rounds of a comparison between two tinykv clusters.
 pub(super) fn summary(load: &LoadArgs, rounds: Vec<Round>) -> Comparison {
-    let setting = Setting::new(Workload::RawPut, "tinykv", load.batch, load);
+    let params = RunParams::new(Workload::RawPut, "tinykv", load.batch, load);
     let baseline =
         BaselineInfo { with: "tinykv", with_batch: load.batch.unwrap_or(0), with_members: None };
-    Comparison::new(setting, baseline, rounds)
+    Comparison::new(params, baseline, rounds)
 }
 
 /// Builds a gate from a comparison's median throughput ratio.

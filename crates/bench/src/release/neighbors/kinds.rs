@@ -1,5 +1,5 @@
 //! The requests that a noisy neighbor sends. Each kind comes in two sizes: the maximum that the
-//! limits allow, and a tenth of that.
+//! limits allow, and a tenth of the maximum.
 //!
 //! All neighbors read the same data, which [`Neighbor::load_shared_data`] writes once. Each
 //! neighbor writes only under its own keys, and its writes do not accumulate: locks are released,
@@ -303,8 +303,8 @@ impl Neighbor {
         }
     }
 
-    /// Locks `pairs` keys and then releases the locks. Returns the latency of the request that
-    /// `kind` names.
+    /// Locks `pairs` keys and then releases the locks. Returns the latency of the step that
+    /// corresponds to `kind`.
     async fn lock(&self, kind: Kind, pairs: usize) -> Timed {
         let layout = self.client.txn_layout();
         let keys: Vec<Bytes> = (0..pairs).map(|pair| self.key(layout, b"lock", pair)).collect();
@@ -462,12 +462,12 @@ impl Neighbor {
         self.txn.call(rpc_spec("/tikvpb.Tikv/Coprocessor", found), &start, select).await
     }
 
-    /// Splits the last region at `keys` new keys, which sort after all earlier split keys.
-    async fn split(&self, keys: usize) -> Timed {
+    /// Splits the last region at `count` new split keys, which sort after all earlier split keys.
+    async fn split(&self, count: usize) -> Timed {
         let layout = self.client.txn_layout();
         let name = format!("~{:020}", self.now().await?);
         let keys: Vec<Bytes> =
-            (0..keys).map(|key| layout.request_key(format!("{name}{key:06}").into())).collect();
+            (0..count).map(|key| layout.request_key(format!("{name}{key:06}").into())).collect();
         let split = |context| kvrpcpb::SplitRegionRequest {
             context,
             split_keys: keys.clone(),

@@ -1,11 +1,11 @@
-//! A noisy-neighbor benchmark. It measures one client's latency while other clients send
-//! maximum-size requests, and checks that the store survives.
+//! A noisy-neighbor benchmark. It measures one client's latency while other clients (the neighbors)
+//! send maximum-size requests, and checks that the store survives.
 //!
-//! First, each kind of request is sent on its own at two sizes. Neither latency nor memory usage
+//! First, each kind of request is sent in isolation at two sizes. Neither latency nor memory usage
 //! should grow much faster than the request size. Then one client sends gets and puts at a steady
-//! rate, both with and without neighbors that send every kind of request back to back. The report
-//! gives the store process's peak resident memory, which should stay below the store's
-//! `memory.limit`. Running the store under a cgroup or `ulimit` provides an independent check.
+//! rate, with and without neighbors. The neighbors send every kind of request back to back. The
+//! report gives the store process's peak resident memory, which should stay below the store's
+//! `memory.limit`. For an independent check of the limit, run the store under a cgroup or `ulimit`.
 //!
 //! The neighbors run on a separate thread at the lowest priority, so that their client-side CPU
 //! usage is not mistaken for load on the store.
@@ -42,11 +42,11 @@ use crate::{
 };
 use kinds::{Kind, Neighbor, Size};
 
-/// The default request rate of the measured client, per second. It is low enough to add no
+/// The default request rate of the measured client, per second. The rate is low enough to add no
 /// significant load.
 const RATE: f64 = 100.0;
 
-/// The number of times each kind and size of request is sent on its own.
+/// The number of samples per request kind and size, when measuring requests in isolation.
 const TRIES: u32 = 7;
 
 /// Lower bounds applied to latency and memory before computing ratios. Smaller values are dominated
@@ -63,7 +63,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Arguments of `bench neighbors`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct NeighborsArgs {
-    /// Number of noisy neighbors. Each always has one request in flight.
+    /// Number of noisy neighbors. Each neighbor always has one request in flight.
     #[arg(long, default_value_t = 64, value_name = "N", value_parser = parse_count)]
     pub(crate) neighbors: usize,
     /// Comma-separated kinds of request that the neighbors send [default: all].
@@ -83,7 +83,7 @@ pub(crate) struct Growth {
     pub(crate) whole_ms: f64,
     /// The latency at the maximum size, relative to a tenth of that size.
     pub(crate) time_ratio: f64,
-    /// The peak increase in store memory at a tenth of the maximum size.
+    /// The peak increase in store memory for a request of a tenth of the maximum size.
     pub(crate) tenth_bytes: Option<u64>,
     pub(crate) whole_bytes: Option<u64>,
     pub(crate) memory_ratio: Option<f64>,
@@ -129,8 +129,8 @@ pub(crate) async fn run(
 /// in one region. Only the neighbors' split requests create regions.
 ///
 /// # Errors
-/// Returns an error if the cluster does not accept both raw and transactional requests, or rejects
-/// the data that the neighbors need to read.
+/// Returns an error if the cluster does not accept both raw and transactional requests, or if
+/// loading the neighbors' shared data fails.
 pub(crate) async fn measure_neighbors(
     args: &NeighborsArgs,
     endpoints: &[String],
@@ -144,8 +144,8 @@ pub(crate) async fn measure_neighbors(
         some => some.to_vec(),
     };
 
-    // Measure both baselines first, because the store keeps compacting the neighbors' writes long
-    // after they stop.
+    // Measure the get and put baselines before any neighbor runs, because the store keeps
+    // compacting the neighbors' writes long after the neighbors stop.
     let gets = Baseline::measure(&target, Workload::RawGet, &load).await?;
     let puts = Baseline::measure(&target, Workload::RawPut, &load).await?;
 
@@ -167,7 +167,8 @@ pub(crate) async fn measure_neighbors(
     Ok(NeighborsReport { neighbors, growth, gets, puts, tallies, survived, peak_bytes })
 }
 
-/// Measures each kind of request on its own, alternating between the two sizes.
+/// Measures each kind of request in isolation, alternating between a tenth of the maximum size and
+/// the maximum size.
 async fn measure_growth(
     neighbor: &Neighbor,
     kinds: &[Kind],
@@ -202,8 +203,8 @@ async fn measure_request(
     Ok((took, more.map(|(peak, before)| peak.saturating_sub(before))))
 }
 
-/// Returns the median latency and the maximum memory increase. Memory uses the maximum because
-/// later attempts reuse memory that the first one allocated.
+/// Returns the median latency and the maximum memory increase. The median would understate memory
+/// usage, because later requests reuse memory that the first request allocated.
 fn usual_cost(mut costs: Vec<Cost>) -> Cost {
     costs.sort_unstable_by_key(|(time, _)| *time);
     let median = costs.get(costs.len() / 2).map(|(time, _)| *time);
@@ -324,12 +325,14 @@ impl Growth {
 }
 
 impl NeighborsReport {
-    /// Returns the kind of request whose latency grows most with size, and its ratio.
+    /// Returns the request kind with the highest latency ratio between the two sizes, and that
+    /// ratio.
     pub(crate) fn time_ratio(&self) -> (&'static str, f64) {
         self.max_ratio(|growth| Some(growth.time_ratio))
     }
 
-    /// Returns the kind of request whose memory usage grows most with size, and its ratio.
+    /// Returns the request kind with the highest memory ratio between the two sizes, and that
+    /// ratio.
     pub(crate) fn memory_ratio(&self) -> (&'static str, f64) {
         self.max_ratio(|growth| growth.memory_ratio)
     }
