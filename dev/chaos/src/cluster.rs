@@ -2,8 +2,8 @@
 //! across restarts.
 //!
 //! Ports are chosen once, below the kernel's ephemeral port range, so that an outgoing connection
-//! cannot take the port of a node that is down. All traffic to a node goes through its advertised
-//! address, which is a proxy in [`crate::network`].
+//! cannot take the port of a node that is down. A node's advertised address belongs to a proxy in
+//! [`crate::network`], which forwards traffic to the node.
 //!
 //! Dropping the cluster kills all of its processes.
 
@@ -26,7 +26,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node may take to exit after SIGTERM.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Identifies a node, or the clients as one end of a network link.
+/// One end of a network link: a node of the cluster, or any client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeId {
     /// A scheduler member, numbered from 1.
@@ -61,12 +61,12 @@ pub enum Version {
 pub struct ClusterLaunch {
     /// The tinykv binary under test.
     pub binary: PathBuf,
-    /// An older binary for upgrade tests. If set, all nodes start on it.
+    /// An older binary for upgrade tests. If set, all nodes initially run this binary.
     pub older: Option<PathBuf>,
     /// The directory for the nodes' data and logs.
     pub dir: PathBuf,
-    /// The number of scheduler nodes. With 0, the only store runs the scheduler in its own process,
-    /// as `tinykv dev`.
+    /// The number of scheduler nodes. If 0, a single `tinykv dev` process runs both the scheduler
+    /// and the only store.
     pub schedulers: usize,
     /// The number of stores.
     pub stores: usize,
@@ -87,10 +87,10 @@ pub struct Node {
     pub advertised: String,
     /// The version to run on the next start.
     pub version: Version,
-    /// The data directory. It may be changed before the first start.
+    /// The data directory. Callers may change this path before the node first starts.
     pub data: PathBuf,
-    /// Whether the node belongs to the cluster, even if it is down. False for a spare or
-    /// decommissioned store.
+    /// Whether the node belongs to the cluster. True even while the node is down, and false for a
+    /// spare or decommissioned store.
     pub is_member: bool,
     status_addr: String,
     log: PathBuf,
@@ -106,7 +106,7 @@ pub struct Cluster {
     nodes: Vec<Node>,
 }
 
-/// The range that node ports are chosen from. It is below the ephemeral port range.
+/// The range that node ports are chosen from, below the kernel's ephemeral port range.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
 impl Cluster {
@@ -271,7 +271,8 @@ impl Cluster {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Waits until every started node is ready. Returns the longest time since a node was spawned.
+    /// Waits until every started node is ready. Returns the longest time that has elapsed since any
+    /// of the nodes was spawned.
     ///
     /// # Errors
     /// Returns an error if a node exits or is not ready in time.
@@ -345,7 +346,8 @@ impl Cluster {
         self.node_mut(node_id).process = None;
     }
 
-    /// Deletes the data directory of a stopped node, so that it next starts as a new node.
+    /// Deletes the data directory of a stopped node, so that the node's next start creates a new
+    /// node.
     ///
     /// # Errors
     /// Returns an error if the directory cannot be removed.
@@ -354,7 +356,7 @@ impl Cluster {
         std::fs::remove_dir_all(data).with_context(|| format!("cannot remove {}", data.display()))
     }
 
-    /// Returns the process ids of the running nodes.
+    /// Returns the process IDs of the running nodes.
     pub fn pids(&self) -> Vec<(NodeId, u32)> {
         self.nodes
             .iter()
@@ -362,8 +364,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Reaps nodes that exited unexpectedly. Returns a message with the exit status and log tail
-    /// for each.
+    /// Reaps nodes that exited unexpectedly. Returns one message per node, with its exit status and
+    /// log tail.
     ///
     /// # Errors
     /// Returns an error if the status of a process cannot be polled.

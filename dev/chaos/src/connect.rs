@@ -24,14 +24,14 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval between refreshes of the region list from the scheduler.
 const REGION_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Configures a workload client, which abandons an attempt if the store does not respond within two
-/// seconds.
+/// Returns the options for a workload client, which abandons an attempt if the store does not
+/// respond within two seconds.
 pub(crate) fn workload_dialer(seed: u64) -> Dialer {
     Dialer { seed, timeout: Duration::from_secs(10), attempt: Duration::from_secs(2) }
 }
 
-/// Configures a probe client with a short timeout. A write that does not succeed quickly counts as
-/// unavailability.
+/// Returns the options for a probe client. The timeout is short, because a slow write should count
+/// as unavailability.
 pub(crate) fn probe_dialer(seed: u64) -> Dialer {
     let short = Duration::from_millis(250);
     Dialer { seed, timeout: short, attempt: short }
@@ -97,8 +97,8 @@ pub(crate) async fn watch_regions(client: Tinykv, regions: Regions) {
     }
 }
 
-/// Polls until the closure returns a value. Fails with the last error after
-/// [`AVAILABILITY_TIMEOUT`].
+/// Polls until the closure returns a value. After [`AVAILABILITY_TIMEOUT`], returns the last error
+/// instead.
 pub(crate) async fn wait_for<T>(
     mut poll: impl AsyncFnMut() -> CallResult<Option<T>>,
 ) -> anyhow::Result<T> {

@@ -1,10 +1,10 @@
-//! Implements the harness's client traits on top of the `client` crate. Id allocation and GC use
+//! Implements the harness's client traits on top of the `client` crate. ID allocation and GC use
 //! scheduler RPCs directly.
 //!
 //! The client reports an indeterminate write instead of retrying it, because the history must
-//! record every attempt. Any error other than an undetermined outcome or an internal bug is
-//! recorded as a definite failure. The checkers therefore catch a client or server that reports
-//! failure for a write that took effect.
+//! record every attempt. An undetermined outcome or an internal bug is recorded as indeterminate,
+//! and every other error as a definite failure. The checkers therefore catch a client or server
+//! that reports failure for a write that took effect.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -21,8 +21,8 @@ use crate::{
     txns::{CommitMode, Locking, ReadMethod, Txn, Txns},
 };
 
-/// The call timeout. It is longer than any injected pause, so a resumed process can respond to all
-/// queued requests.
+/// The call timeout. It is longer than any injected pause, so that a paused process can still
+/// respond to its queued requests after it resumes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The options for connecting a client to tinykv.
@@ -37,8 +37,8 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Returns options under which one attempt may use the whole call timeout. This suits a single
-    /// store, where there is no replica to fail over to.
+    /// Returns options that let a single attempt use the whole call timeout. Use them when there is
+    /// no other replica to fail over to.
     pub fn without_failover(seed: u64) -> Dialer {
         Dialer { seed, timeout: CALL_TIMEOUT, attempt: CALL_TIMEOUT }
     }
@@ -80,7 +80,7 @@ impl Tinykv {
         self.client.stores().await.map_err(failure)
     }
 
-    /// Returns the cluster id.
+    /// Returns the cluster ID.
     pub fn cluster_id(&self) -> u64 {
         self.client.cluster_id().0
     }
@@ -90,7 +90,7 @@ impl Tinykv {
         self.client.members().await.map_err(failure)
     }
 
-    /// Fetches the ids of the scheduler members that are still learners.
+    /// Fetches the IDs of the scheduler members that are still learners.
     pub async fn learner_members(&self) -> CallResult<Vec<u64>> {
         self.client.learner_members().await.map_err(failure)
     }
@@ -101,8 +101,8 @@ impl Tinykv {
     }
 }
 
-/// The maximum number of regions to fetch. The workloads use few keys, so there are far fewer
-/// regions.
+/// The maximum number of regions to fetch. The workloads use few keys, so the cluster stays far
+/// below this limit.
 const REGIONS_MAX: usize = 1000;
 
 fn failure(error: client::Error) -> Failure {

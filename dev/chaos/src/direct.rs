@@ -1,11 +1,11 @@
-//! Reads sent directly to one store, like those of a client with a stale region cache or one that
-//! uses follower reads.
+//! Reads sent directly to one store. They mimic a client with a stale region cache, or a client
+//! that uses follower reads.
 //!
 //! The regular client follows the leader, so it would rarely see a stale read from a deposed
 //! leader. [`Readers`] therefore keep sending leader reads and replica reads to every store,
-//! without waiting for earlier responses. Requests queue in the socket of a paused store, which
-//! serves them when it resumes. The history then shows whether the store used an expired lease
-//! instead of ReadIndex.
+//! without waiting for earlier responses. While a store is paused, requests queue in its socket,
+//! and the store serves them when it resumes. The history then shows whether the store used an
+//! expired lease instead of ReadIndex.
 
 use std::{
     sync::{Arc, Mutex},
@@ -79,13 +79,13 @@ impl Regions {
 pub struct Direct {
     /// The node that runs the store.
     pub node_id: NodeId,
-    /// The store id.
+    /// The store ID.
     pub id: u64,
     client: TikvClient<Channel>,
 }
 
 impl Direct {
-    /// Creates a lazy connection to the store `id` at `addr`.
+    /// Creates a connection to store `id` at `addr`. The connection is established on first use.
     ///
     /// # Errors
     /// Returns an error if the address is invalid.
@@ -97,9 +97,9 @@ impl Direct {
     /// Reads the raw `key` from this store only.
     ///
     /// # Errors
-    /// Returns [`Failure::Rejected`] if the store rejects the read, for example because it is not
-    /// the leader or lacks the region. Returns [`Failure::Unknown`] on a timeout or transport
-    /// error.
+    /// Returns [`Failure::Rejected`] if the store rejects the read, for example because the store
+    /// is not the leader or has no peer of the region. Returns [`Failure::Unknown`] on a timeout or
+    /// transport error.
     pub async fn get(
         &self,
         region: &Region,
@@ -190,7 +190,8 @@ fn peer_to_proto(peer: Peer) -> metapb::Peer {
 /// The interval between reads to each store.
 const READ_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The maximum number of in-flight reads per store. This covers a pause of about three seconds.
+/// The maximum number of in-flight reads per store. At one read per `READ_INTERVAL`, the limit is
+/// reached after a pause of about three seconds.
 const IN_FLIGHT_MAX: usize = 128;
 
 /// The read timeout, which is longer than any injected pause.
@@ -204,8 +205,8 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Starts one reader per store. The readers record their operations under consecutive task ids
-    /// from `task_id`, and fetch timestamps from `clock`.
+    /// Starts one reader per store. The readers record their operations under consecutive task IDs
+    /// starting at `task_id`, and fetch timestamps through `clock`.
     pub fn start<K: Kv>(
         stores: &[Direct],
         regions: &Regions,

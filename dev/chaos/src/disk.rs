@@ -2,11 +2,11 @@
 //!
 //! A power cut uses ext4's shutdown ioctl, `EXT4_IOC_SHUTDOWN`, without a journal flush.
 //! `xfs_io -x -c shutdown` issues this ioctl. Every later access fails with an I/O error, and only
-//! fsynced data survives the next mount. This needs root and loop devices, which
-//! [`check_supported`] tests for.
+//! fsynced data survives the next mount. Power cuts need root and loop devices. [`check_supported`]
+//! checks these prerequisites.
 //!
-//! Only a file system created by this module is ever shut down. [`LoopDisk::cut_power`] first
-//! verifies that the mount point is on the loop device.
+//! This module only shuts down file systems that it created. [`LoopDisk::cut_power`] first verifies
+//! that the mount point is on the loop device.
 
 use std::{
     fs,
@@ -48,7 +48,7 @@ pub fn check_supported() -> Result<(), String> {
     if !Path::new("/dev/loop-control").exists() {
         return Err("needs loop devices (/dev/loop-control)".into());
     }
-    // A container may block mounts or the ioctl, and the only way to find out is to try them.
+    // A container may block mounts or the shutdown ioctl, so try both on a small disk.
     let probe = || -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
         LoopDisk::create(dir.path(), 16)?.cut_power()
@@ -56,8 +56,8 @@ pub fn check_supported() -> Result<(), String> {
     probe().map_err(|error| format!("loop disks are not permitted on this machine: {error:#}"))
 }
 
-/// A mounted loop disk. Dropping it unmounts the file system and detaches the device, but keeps the
-/// image file.
+/// A mounted loop disk. Dropping this value unmounts the file system and detaches the device, but
+/// keeps the image file.
 #[derive(Debug)]
 pub struct LoopDisk {
     device: PathBuf,
@@ -112,7 +112,7 @@ impl LoopDisk {
         Ok(())
     }
 
-    /// Remounts the disk after a power cut. No process may have files open on it.
+    /// Remounts the disk after a power cut. No process may have open files on the disk.
     ///
     /// # Errors
     /// Returns an error if the disk is busy or the file system cannot be mounted.
@@ -156,8 +156,8 @@ impl Drop for LoopDisk {
 pub fn fill(disk: &LoopDisk, path: &Path, remaining: u64) -> anyhow::Result<()> {
     let file = fs::File::create(path)?;
     let mut taken = 0;
-    // Allocate in decreasing sizes, because a single file cannot use all of the reported free
-    // space.
+    // Allocate in decreasing steps and tolerate `ENOSPC`, because a file cannot use all of the
+    // reported free space.
     for step in [16 << 20, 1 << 20, 64 << 10, 4 << 10] {
         while remaining + step <= disk.free_bytes()? {
             match fallocate(&file, FallocateFlags::empty(), taken, step) {
@@ -190,8 +190,8 @@ mod tests {
 
     use super::*;
 
-    /// Checks the premise of the power cut tests. Only fsynced data survives, and writes fail until
-    /// the remount.
+    /// Checks the assumption behind the power cut tests: only fsynced data survives, and writes
+    /// fail until the disk is remounted.
     #[test]
     fn power_cut_keeps_only_fsynced_data() {
         if let Err(reason) = check_supported() {

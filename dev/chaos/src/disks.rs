@@ -9,7 +9,8 @@ use crate::{
     disk::{LoopDisk, check_supported, fill},
 };
 
-/// Free space on a nearly full disk: too little to accept writes, enough to shut down cleanly.
+/// The free space left on a nearly full disk. It is too little for the store to accept writes, but
+/// enough for a clean shutdown.
 const NEARLY_FULL_FREE_BYTES: u64 = 12 << 20;
 
 /// The loop disks of a cluster, by store.
@@ -17,8 +18,8 @@ const NEARLY_FULL_FREE_BYTES: u64 = 12 << 20;
 pub struct Disks(BTreeMap<NodeId, LoopDisk>);
 
 impl Disks {
-    /// Creates a sparse disk of `mib` MiB for each store, and points the store's data directory at
-    /// it. Must be called before any store starts.
+    /// Creates a sparse disk of `mib` MiB for each store, and moves the store's data directory onto
+    /// that disk. Must be called before any store starts.
     ///
     /// # Errors
     /// Returns the reason if this machine cannot create loop disks.
@@ -60,8 +61,8 @@ impl Disks {
         fill(self.disk(node_id)?, &filler, if completely { 0 } else { NEARLY_FULL_FREE_BYTES })
     }
 
-    /// Removes the filler file. The removal is fsynced, because a later power cut would otherwise
-    /// undo it.
+    /// Removes the filler file and fsyncs the directory, so that a later power cut cannot bring the
+    /// file back.
     ///
     /// # Errors
     /// Returns an error if the removal or the fsync fails.

@@ -1,13 +1,13 @@
 //! Records the history of raw operations and checks it.
 //!
-//! Each operation is recorded at invocation ([`Recorder::begin`]) and at completion. An operation
-//! without a response is indeterminate: it may take effect at any later time, or never. At the end,
-//! two checkers from the `check` crate run on each key's history. One checks linearizability, and
-//! the other checks for lost writes.
+//! Each operation is recorded at invocation ([`Recorder::invoke`]) and at completion. An operation
+//! without a response is indeterminate: it may take effect at any later time, or never. At the end
+//! of the run, two checkers from the `check` crate run on each key's history. The first checks
+//! linearizability, and the second checks for lost writes.
 //!
-//! Event times are unique, and count nanoseconds since the start of the run. They are assigned
-//! under one lock, before the request is sent and after the response arrives. Their order is
-//! therefore consistent with real time.
+//! Event times are unique, and count nanoseconds since the start of the run. The invocation time is
+//! taken before the request is sent, and the completion time after the response arrives. All times
+//! are assigned under one lock, so their order is consistent with real time.
 
 use std::{
     collections::BTreeMap,
@@ -64,15 +64,16 @@ struct Records {
     result: RawCheckResult,
 }
 
-/// The state of a single store's disk during a power cut.
+/// The power state of the only store's disk, in one-store mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Power {
     /// The disk is working normally.
     #[default]
     On,
-    /// The cut is in progress. An fsync may falsely succeed now, so responses are ignored.
+    /// The power cut is in progress. An fsync may falsely report success in this state, so
+    /// responses are ignored.
     Failing,
-    /// The cut is complete, and every new fsync fails.
+    /// The power cut is complete, and every new fsync fails.
     Off,
 }
 
@@ -109,7 +110,7 @@ pub struct RawCheckResult {
 pub struct Recorder {
     records: Arc<Mutex<Records>>,
     begin: Instant,
-    /// Receives violations that are detected without analysing the history.
+    /// Receives violations that can be detected immediately, such as corrupt values.
     monitor: Monitor,
 }
 
@@ -148,8 +149,8 @@ impl Recorder {
         Invocation { key: key.clone(), number, power: records.power }
     }
 
-    /// Records a successful completion. `seen` is the previous content of the key, if the response
-    /// revealed it.
+    /// Records a successful completion. `observed` is what the response revealed about the key's
+    /// previous content.
     pub fn completed(&self, invocation: Invocation, seen: Seen) {
         let mut records = self.records();
         if records.power != Power::On {
@@ -200,8 +201,8 @@ impl Recorder {
         }
     }
 
-    /// Decodes a value that was read. Reports a violation and returns `None` if no write could have
-    /// produced it.
+    /// Decodes a value that was read. If no write could have produced the value, reports a
+    /// violation and returns `None`.
     pub fn decode_value(&self, key: &Bytes, found: Option<&[u8]>) -> Option<Content> {
         decode(key, found).map_err(|violation| self.monitor.report(violation)).ok()
     }
@@ -237,10 +238,11 @@ impl Recorder {
         self.records().keys.get(key).is_some_and(|records| records.iter().any(is_pending))
     }
 
-    /// Checks the history so far and restarts it from `last`, the contents read back after a crash
-    /// of the only store.
+    /// Checks the history so far, then starts a new history whose initial state is `last`. `last`
+    /// holds the contents that were read back after a crash of the only store.
     ///
-    /// A pending write that the crash dropped must not appear later. No operation may be in flight.
+    /// Pending writes are discarded, so a write that the crash dropped is a violation if it appears
+    /// later. No operation may be in flight during this call.
     pub fn checkpoint(&self, last: &BTreeMap<Bytes, Content>) {
         let result = self.check(last);
         let mut records = self.records();

@@ -2,8 +2,8 @@
 //!
 //! A definite failure (Jepsen's `:fail`) means that the request had no effect. Every other failure
 //! is indeterminate (Jepsen's `:info`). When in doubt, an implementation must return
-//! [`Failure::Unknown`]. Wrongly returning [`Failure::Rejected`] would make a correct server's
-//! write look like a violation.
+//! [`Failure::Unknown`]. If it wrongly returned [`Failure::Rejected`] for a write that took effect,
+//! the checkers would report a false violation.
 
 use std::{fmt, future::Future};
 
@@ -12,8 +12,8 @@ use bytes::Bytes;
 /// The outcome of a failed call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The call definitely had no effect. Holds the message, prefixed with the error code (such as
-    /// `TK6002`) if there is one.
+    /// The call definitely had no effect. The message starts with the error code (such as
+    /// `TK6002`), if the error has a code.
     Rejected(String),
     /// The call definitely had no effect because of a transaction conflict. Conflicts are expected,
     /// and a new transaction may succeed.
@@ -80,7 +80,7 @@ pub trait Kv: Clone + Send + Sync + 'static {
     /// Fetches a timestamp from the TSO.
     fn timestamp(&self) -> impl Future<Output = CallResult<u64>> + Send;
 
-    /// Allocates a cluster-wide unique id.
+    /// Allocates a cluster-wide unique ID.
     fn id(&self) -> impl Future<Output = CallResult<u64>> + Send;
 }
 
@@ -106,7 +106,7 @@ pub(crate) mod fake {
         DropsDeletes,
         /// Applies every compare-and-swap without comparing.
         SwapsBlindly,
-        /// Allocates duplicate ids.
+        /// Allocates duplicate IDs.
         RepeatsIds,
         /// Always returns the same timestamp.
         RepeatsTimestamps,

@@ -2,8 +2,8 @@
 //!
 //! The harness tests both a cluster and a single store. Clients record the invocation and the
 //! completion of every operation. The checkers in the `check` crate then verify these histories. A
-//! fault is counted only after it was injected and the nodes have recovered, so a run that injected
-//! nothing does not pass.
+//! fault only counts once it has been injected and the nodes have recovered. A run that injected no
+//! faults fails.
 //!
 //! | area | modules |
 //! |---|---|

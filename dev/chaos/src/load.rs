@@ -1,8 +1,9 @@
 //! The raw workload: concurrent tasks that read and write a small set of keys and record a history.
 //!
-//! A few hot keys make operations overlap. The remaining keys are numerous enough to span several
-//! regions. Every written value is unique, so a read identifies the write it observed. The tasks
-//! are spread over several clients, each with its own region cache.
+//! A few hot keys ensure that concurrent operations hit the same key. There are enough other keys
+//! to span several regions. Every written value is unique, so the value returned by a read
+//! identifies the write that produced it. The tasks are spread over several clients, and each
+//! client has its own region cache.
 
 use std::time::Duration;
 
@@ -29,14 +30,15 @@ pub struct Profile {
     think_max: Duration,
     /// The additional delay after a failed operation.
     after_failure: Duration,
-    /// The interval between id and timestamp requests.
+    /// The interval between ID and timestamp requests.
     scheduler_interval: Duration,
     /// Picks the key of an operation.
     pick_key: fn(&mut fastrand::Rng) -> Bytes,
 }
 
 impl Profile {
-    /// A few hundred operations per second, which overlap but leave CPU time for a cluster.
+    /// A moderate load of a few hundred operations per second. The rate is high enough to produce
+    /// concurrent operations, and low enough to leave CPU time for the cluster's processes.
     pub const CALM: Profile = Profile {
         think_max: Duration::from_millis(24),
         after_failure: Duration::from_millis(10),
@@ -44,7 +46,8 @@ impl Profile {
         pick_key,
     };
 
-    /// Full speed over more keys, so that every fault of a single store interrupts a write.
+    /// A load without think time over a larger key set, for one-store mode. Writes are always in
+    /// flight, so every fault interrupts a write.
     pub const SATURATING: Profile = Profile {
         think_max: Duration::ZERO,
         after_failure: Duration::from_millis(5),
@@ -52,7 +55,7 @@ impl Profile {
         pick_key: |rng| if rng.u32(0..8) == 0 { hot_key(rng) } else { key(rng.u32(0..6 * KEYS)) },
     };
 
-    /// No pauses, for in-memory fakes.
+    /// A load without any delays, for tests against in-memory fakes.
     pub const NONE: Profile =
         Profile { think_max: Duration::ZERO, after_failure: Duration::ZERO, ..Profile::CALM };
 
@@ -94,7 +97,7 @@ pub struct Tally {
 const ERRORS_MAX: usize = 3;
 
 impl Tally {
-    /// Merges another workload's tally into this one.
+    /// Adds the counts and error messages of `other` to this tally.
     pub fn add(&mut self, other: Tally) {
         self.indeterminate += other.indeterminate;
         self.rejected += other.rejected;
@@ -134,7 +137,7 @@ async fn until_stopped<T>(
     }
 }
 
-/// Requests timestamps and ids until the workload stops.
+/// Requests timestamps and IDs until the workload stops.
 async fn poll_scheduler(
     kv: impl Kv,
     monitor: Monitor,
@@ -216,8 +219,8 @@ impl RawLoad {
         RawLoad { stop, tasks }
     }
 
-    /// Stops the workload and returns the failures up to this point. In-flight operations are
-    /// abandoned as indeterminate.
+    /// Stops the workload and returns the failures that occurred before this call. In-flight
+    /// operations are abandoned as indeterminate.
     pub async fn stop(mut self) -> Tally {
         self.stop.send_replace(true);
         let mut tally = Tally::default();
@@ -288,7 +291,7 @@ impl<K: Kv> Task<K> {
         result
     }
 
-    /// Reads the key, then does a compare-and-swap from that value to a new one.
+    /// Reads the key, then does a compare-and-swap from the value that was read to a new value.
     async fn swap(&mut self, key: Bytes) -> CallResult<()> {
         let Some(expected) = self.read(key.clone()).await? else {
             return Err(Failure::Unknown("corrupt value".into()));

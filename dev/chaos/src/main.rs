@@ -28,7 +28,7 @@ use tokio::signal::unix::{SignalKind, signal};
 #[derive(Debug, Parser)]
 #[command(name = "chaos", max_term_width = 100)]
 struct Cli {
-    /// Run this scenario against a single process with the scheduler and one store.
+    /// Run this scenario against a single process that contains the scheduler and one store.
     #[arg(long, value_name = "SCENARIO", conflicts_with_all = ["kills", "losses", "only", "older"])]
     one_store: Option<Scenario>,
     /// The number of faults in one-store mode.
@@ -40,24 +40,25 @@ struct Cli {
     /// The value of storage.engine [default: tinykv's default].
     #[arg(long, value_name = "NAME")]
     engine: Option<String>,
-    /// The number of store kills. The other faults scale in proportion.
+    /// The number of store kills. Other faults are injected in proportion to this number.
     #[arg(long, default_value_t = 30, value_name = "N")]
     kills: u32,
-    /// Instead of killing stores, run three scheduler members and kill, pause or partition their
-    /// leader this many times.
+    /// Instead of killing stores, run three scheduler members and inject this many faults (kill,
+    /// pause or partition) into the scheduler leader.
     #[arg(long, value_name = "N", conflicts_with_all = ["kills", "only", "older"])]
     losses: Option<u32>,
     /// The number of seconds between scheduler leader faults.
     #[arg(long, default_value_t = 20, value_name = "S", requires = "losses")]
     every: u64,
-    /// Start no new fault after this many minutes. The run fails if kills are still outstanding.
+    /// Stop injecting faults after this many minutes. The run fails if it has not reached --kills
+    /// by then.
     #[arg(long, value_name = "M")]
     minutes: Option<u64>,
     /// The tinykv binary to test [default: tinykv in the same directory as this program].
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// An older tinykv binary. The cluster starts on it, and is upgraded, downgraded and upgraded
-    /// again under load before any other fault.
+    /// An older tinykv binary, for upgrade tests. The cluster starts with this binary. Before any
+    /// other fault, the cluster is upgraded, downgraded and upgraded again under load.
     #[arg(long, value_name = "FILE")]
     older: Option<PathBuf>,
     /// Run only these nemeses, separated by commas [default: all].
@@ -160,7 +161,7 @@ fn main() -> anyhow::Result<ExitCode> {
             event.at_ms, event.nemesis, event.whom, event.took_ms, event.gap_ms, event.pause_ms
         );
     });
-    // Dropping the run future kills its processes and releases its loop devices.
+    // Dropping the `run` future kills the node processes and releases the loop devices.
     let outcome = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         tokio::select! {

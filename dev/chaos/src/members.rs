@@ -18,18 +18,18 @@ use crate::{
     stage::{EXIT_TIMEOUT, Stage},
 };
 
-/// How long a decommissioned store may take to move its regions away.
+/// How long the scheduler may take to move all replicas off a decommissioned store.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl Stage {
     /// Kills, pauses or partitions the scheduler leader, depending on `nemesis`. Heals the fault
-    /// shortly after a new leader serves timestamps.
+    /// shortly after a new leader starts serving timestamps.
     pub(crate) async fn lose_scheduler_leader(
         &mut self,
         nemesis: Nemesis,
     ) -> anyhow::Result<String> {
-        // The first fault comes right after bootstrap, when a member may still be a learner. Two
-        // voters cannot tolerate a failure.
+        // The first fault comes right after bootstrap, when a member may still be a learner. Wait
+        // for all three voters, because a group of two voters cannot tolerate a failure.
         self.wait_for_voters().await?;
         let leader = self.scheduler_leader().await?;
         match nemesis {
@@ -86,8 +86,8 @@ impl Stage {
             .with_context(|| format!("scheduler leader URL {url} does not match any node"))
     }
 
-    /// Replaces the scheduler members one at a time. Each is removed and then rejoins with an empty
-    /// data directory.
+    /// Replaces the scheduler members one at a time. Each member is removed and then rejoins with
+    /// an empty data directory.
     pub(crate) async fn replace_schedulers(&mut self) -> anyhow::Result<String> {
         let schedulers = self.cluster.schedulers();
         for node_id in &schedulers {
@@ -104,7 +104,7 @@ impl Stage {
             self.await_removal(*node_id, EXIT_TIMEOUT).await?;
             self.start(&[*node_id])?;
             self.wait_available().await.with_context(|| format!("after replacing {node_id}"))?;
-            // Wait until the new member is a voter before removing the next one.
+            // Wait until the new member is a voter before removing the next member.
             self.wait_for_voters().await.with_context(|| format!("after replacing {node_id}"))?;
         }
         Ok(format!("all {}", schedulers.len()))

@@ -1,8 +1,8 @@
 //! Online checks that run during the workload, and the violations that they report.
 //!
-//! The scheduler must issue each id and each timestamp only once. A timestamp must exceed every
-//! timestamp that was returned before it was requested. These guarantees span restarts and leader
-//! changes, so one [`Monitor`] serves a whole run.
+//! The scheduler must issue each ID and each timestamp only once. Timestamps must also follow real
+//! time: if a request starts after another request has returned, it must get a higher timestamp.
+//! These guarantees span restarts and leader changes, so one [`Monitor`] serves a whole run.
 
 use std::{
     collections::HashSet,
@@ -24,9 +24,9 @@ pub enum Violation {
         /// The length of the value.
         len: usize,
     },
-    /// The scheduler allocated the same id twice.
+    /// The scheduler allocated the same ID twice.
     DuplicateId {
-        /// The duplicate id.
+        /// The duplicate ID.
         id: u64,
     },
     /// The scheduler issued the same timestamp twice.
@@ -34,7 +34,8 @@ pub enum Violation {
         /// The duplicate timestamp.
         timestamp: u64,
     },
-    /// A timestamp is not greater than one that was returned before it was requested.
+    /// A request returned a timestamp that is not higher than the timestamp of an earlier,
+    /// completed request.
     TimestampRegression {
         /// The highest timestamp returned before the request.
         before: u64,
@@ -61,7 +62,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Collects violations and checks ids and timestamps. Clones share their state.
+/// Collects violations and checks IDs and timestamps. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct Monitor {
     violations: Arc<Mutex<Vec<Violation>>>,
@@ -79,12 +80,12 @@ impl Monitor {
         self.violations.lock().expect("mutex poisoned").clone()
     }
 
-    /// Locks the record of issued ids and timestamps. Do not hold the guard across an `.await`.
+    /// Locks the record of issued IDs and timestamps. Do not hold the guard across an `.await`.
     pub fn oracle(&self) -> MutexGuard<'_, Oracle> {
         self.oracle.lock().expect("mutex poisoned")
     }
 
-    /// Awaits a timestamp and checks it against all earlier ones.
+    /// Awaits a timestamp and checks it against all earlier timestamps.
     pub(crate) async fn timestamp(
         &self,
         request: impl Future<Output = CallResult<u64>>,
@@ -95,7 +96,7 @@ impl Monitor {
         Ok(timestamp)
     }
 
-    /// Awaits an id and checks that it is unique.
+    /// Awaits an ID and checks that it is unique.
     pub(crate) async fn id(
         &self,
         request: impl Future<Output = CallResult<u64>>,
@@ -106,7 +107,7 @@ impl Monitor {
     }
 }
 
-/// The ids and timestamps that the scheduler issued during one run.
+/// The IDs and timestamps that the scheduler issued during one run.
 #[derive(Debug, Default)]
 pub struct Oracle {
     ids: HashSet<u64>,
@@ -115,23 +116,25 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    /// Records an allocated id.
+    /// Records an allocated ID.
     ///
     /// # Errors
-    /// Returns a violation if the id was allocated before.
+    /// Returns a violation if the ID was already allocated.
     pub fn id(&mut self, id: u64) -> Result<(), Violation> {
         if self.ids.insert(id) { Ok(()) } else { Err(Violation::DuplicateId { id }) }
     }
 
-    /// Returns the highest timestamp so far. Every later request must return a greater one.
+    /// Returns the highest timestamp so far. Every later request must return a higher timestamp.
     pub fn latest_timestamp(&self) -> u64 {
         self.latest_timestamp
     }
 
-    /// Records an issued timestamp. `before` is the highest timestamp at the time of the request.
+    /// Records an issued timestamp. `before` is the highest timestamp that had been returned when
+    /// the request started.
     ///
     /// # Errors
-    /// Returns a violation if `timestamp` is not greater than `before` or was issued before.
+    /// Returns a violation if `timestamp` is not greater than `before`, or if it was already
+    /// issued.
     pub fn timestamp(&mut self, before: u64, timestamp: u64) -> Result<(), Violation> {
         if timestamp <= before {
             return Err(Violation::TimestampRegression { before, after: timestamp });
@@ -143,7 +146,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Returns the number of recorded ids.
+    /// Returns the number of recorded IDs.
     pub fn ids(&self) -> usize {
         self.ids.len()
     }

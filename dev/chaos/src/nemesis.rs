@@ -1,11 +1,13 @@
-//! The available nemeses, and the random plans that order them within a run.
+//! The available nemeses (types of fault), and the random plans that determine their order in a
+//! run.
 
 use crate::cluster::NodeId;
 
 /// A type of fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Nemesis {
-    /// Kills the store that leads the probe's region with SIGKILL.
+    /// Finds the leader of the region that contains the probe key, and kills the leader's store
+    /// with SIGKILL.
     KillLeader,
     /// Kills a random store with SIGKILL.
     KillOne,
@@ -13,7 +15,8 @@ pub enum Nemesis {
     KillAll,
     /// Pauses a random store with SIGSTOP, then resumes it.
     Pause,
-    /// Pauses the store that leads the probe's region with SIGSTOP, then resumes it.
+    /// Finds the leader of the region that contains the probe key, pauses the leader's store with
+    /// SIGSTOP, and later resumes the store.
     PauseLeader,
     /// Kills all scheduler members with SIGKILL. The stores must keep serving requests.
     KillScheduler,
@@ -36,9 +39,10 @@ pub enum Nemesis {
     /// Isolates the scheduler leader from all nodes and clients, and heals the partition after a
     /// failover.
     PartitionSchedulerLeader,
-    /// Removes each scheduler member in turn and rejoins it with an empty data directory.
+    /// Removes each scheduler member in turn, and adds it back with an empty data directory.
     ReplaceSchedulers,
-    /// Adds a store and decommissions another one, which moves its regions.
+    /// Adds a new store and decommissions an existing store. The scheduler must move all replicas
+    /// off the decommissioned store.
     DrainStore,
     /// Performs a rolling upgrade of all nodes.
     Upgrade,
@@ -52,23 +56,23 @@ pub enum Nemesis {
     KillDuringStartup,
     /// Pauses the only store with SIGSTOP, then resumes it.
     PauseUnderLoad,
-    /// Cuts the power while the only store is under load. The store must exit.
+    /// Cuts the power to the only store's disk under load. The store must exit.
     PowerCutUnderLoad,
-    /// Cuts the power right after the workload's last response.
+    /// Stops the workload, then immediately cuts the power to the only store's disk.
     PowerCutAfterLoad,
-    /// Cuts the power under or after load, and again during the store's recovery.
+    /// Cuts the power to the only store's disk, and cuts it again during the store's recovery.
     PowerCutDuringStartup,
-    /// Leaves too little free space on the only store's disk for writes.
+    /// Fills the only store's disk until there is too little free space to accept writes.
     DiskNearlyFull,
-    /// Leaves no free space on the only store's disk.
+    /// Fills the only store's disk completely.
     DiskCompletelyFull,
 }
 
 /// A group of faults for the one-store mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Scenario {
-    /// Kill the store with SIGKILL under load and during startup. The page cache survives, so this
-    /// tests recovery but not durability.
+    /// Kill the store with SIGKILL under load and during startup. The page cache survives a kill,
+    /// so this scenario tests recovery but not durability.
     Kill,
     /// Pause the store with SIGSTOP for a few seconds under load.
     Pause,
@@ -183,8 +187,8 @@ impl Nemesis {
         }
     }
 
-    /// Returns the number of faults that this nemesis injects. A fault during startup follows a
-    /// first fault that forces a recovery.
+    /// Returns the number of faults that this nemesis injects. The startup nemeses inject two: the
+    /// first fault forces a recovery, and the second interrupts the recovery.
     pub fn rounds(self) -> u32 {
         1 + u32::from(matches!(self, Nemesis::KillDuringStartup | Nemesis::PowerCutDuringStartup))
     }
@@ -207,7 +211,7 @@ impl Nemesis {
         ) || [Scenario::PowerCut, Scenario::DiskFull].iter().any(|s| s.nemeses().contains(&self))
     }
 
-    /// Returns how often this nemesis occurs in a plan with `kills` store kills.
+    /// Returns how many times this nemesis occurs in a plan with `kills` store kills.
     fn count(self, kills: u32) -> u32 {
         match self {
             // Leader kills make up the rest of the requested kills.
@@ -259,8 +263,8 @@ pub fn plan(kills: u32, only: &[Nemesis], rng: &mut fastrand::Rng) -> Vec<Nemesi
     plan
 }
 
-/// Returns a plan with `losses` scheduler leader faults in random order, followed by the membership
-/// changes.
+/// Returns a plan with `leader_faults` scheduler leader faults in random order, followed by the
+/// membership changes.
 pub fn plan_losses(losses: u32, rng: &mut fastrand::Rng) -> Vec<Nemesis> {
     let mut plan: Vec<Nemesis> =
         Nemesis::SCHEDULER_LEADER_FAULTS.into_iter().cycle().take(losses as usize).collect();

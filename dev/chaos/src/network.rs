@@ -1,9 +1,9 @@
 //! TCP proxies that inject partitions and latency. Each node's advertised address is a proxy.
 //!
 //! A proxy identifies the source node of a connection by matching the kernel's TCP table against
-//! the open file descriptors of the node processes. This gives each pair of nodes a separate link
-//! in each direction. A cut link stalls data and delivers it when the link heals, as TCP does
-//! during a short partition. New connections also stall.
+//! the open file descriptors of the node processes. Each pair of nodes thus has a separate link in
+//! each direction. A cut link stalls data and delivers it when the link heals, as TCP does during a
+//! short partition. New connections also stall.
 //!
 //! Data within a connection is never lost, modified or reordered.
 
@@ -35,7 +35,7 @@ pub enum Flow {
     Open,
     /// Stalls data until the link heals.
     Cut,
-    /// Delays each forwarded read by this duration.
+    /// Delays each forwarded chunk of data by this duration.
     Slow(Duration),
 }
 
@@ -77,7 +77,7 @@ impl Network {
         Ok(Network { links, processes, _listeners: listeners })
     }
 
-    /// Updates the process ids used to identify the source of a connection. Must be called after
+    /// Updates the process IDs used to identify the source of a connection. Must be called after
     /// starting a node.
     pub fn update_pids(&self, cluster: &Cluster) {
         *self.processes.lock().expect("mutex poisoned") = cluster.pids();
@@ -133,7 +133,7 @@ impl Proxy {
         let mut halves = JoinSet::new();
         halves.spawn(pump(inbound_read, outbound_write, self.links.clone(), from, self.to));
         halves.spawn(pump(outbound_read, inbound_write, self.links, self.to, from));
-        // A clean EOF closes only one direction. An error closes both.
+        // A clean EOF closes only one direction. An error closes both directions.
         while let Some(Ok(Ok(()))) = halves.join_next().await {}
     }
 }
@@ -163,7 +163,7 @@ async fn wait_for_link(links: &mut watch::Receiver<Links>, from: NodeId, to: Nod
     if let Flow::Slow(delay) = now {
         tokio::time::sleep(delay).await;
     }
-    // This fails only if the `Network` was dropped, which also aborts this task.
+    // `wait_for` only fails if the `Network` was dropped, and then this task is aborted anyway.
     let _ = links.wait_for(|links| flow(links) != Flow::Cut).await;
 }
 
@@ -245,8 +245,8 @@ mod tests {
                 links.insert((NodeId::Store(from), NodeId::Store(to)), Flow::Cut);
             });
             stream.write_all(b"late").await.unwrap();
-            // Run round trips through another proxy, which gives the data time to leak through the
-            // cut link.
+            // Do some round trips through another proxy. This takes long enough that data would
+            // have crossed the link if the cut did not work.
             for _ in 0..50 {
                 round_trip(&mut other, *b"tick").await;
             }

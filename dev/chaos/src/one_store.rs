@@ -1,8 +1,8 @@
 //! Nemeses for a single process that runs the scheduler and the only store.
 //!
-//! No replica can mask data loss here, and every fault also hits the scheduler. After each crash,
-//! the harness reads all keys back before it resumes the workload, so that new writes cannot hide a
-//! lost one.
+//! There are no other replicas to mask data loss, and every fault also hits the scheduler. After
+//! each crash, the harness reads all keys back before it resumes the workload, so that new writes
+//! cannot hide a lost write.
 
 use std::time::Duration;
 
@@ -25,15 +25,15 @@ use crate::{
 
 const STORE: NodeId = NodeId::Store(1);
 
-/// How soon writes must succeed after SIGCONT, or after disk space is freed.
+/// The timeout for writes to succeed again after SIGCONT, or after disk space is freed.
 const WRITABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the workload continues after a power cut. The store must detect the disk failure from
-/// these writes.
+/// How long the workload continues after a power cut. The store must detect the disk failure while
+/// it handles these writes.
 const LOAD_AFTER_CUT: Duration = Duration::from_millis(200);
 
-/// The maximum number of large puts before a full disk must reject one. Preallocated WAL space may
-/// absorb the first ones.
+/// The maximum number of large puts that the store may accept on a full disk. The first puts may
+/// still succeed, because the WAL is preallocated.
 const FILL_PUTS_MAX: u32 = 4096;
 
 /// The number of keys with large values.
@@ -63,7 +63,8 @@ impl Stage {
     pub(crate) async fn pause_under_load(&mut self) -> anyhow::Result<String> {
         let description = self.pause(STORE, 2500).await?;
         let resumed = Instant::now();
-        // Responses that were already in flight do not show that the store makes progress.
+        // Wait for two acknowledged writes per writer. The first response may have been sent before
+        // the pause, so it does not prove that the store makes progress.
         let enough = self.recorder.counts().acknowledged_writes + 2 * u64::from(self.writers);
         while self.recorder.counts().acknowledged_writes < enough {
             ensure!(
@@ -108,8 +109,8 @@ impl Stage {
         self.disks()?.remount(STORE)
     }
 
-    /// Stops the workload, then cuts the power. No response is ignored here, so even the last
-    /// acknowledged write must survive.
+    /// Stops the workload, then cuts the power. Unlike a cut under load, this cut ignores no
+    /// responses, so even the last acknowledged write must survive.
     async fn cut_power_without_load(&mut self) -> anyhow::Result<()> {
         self.stop_load().await;
         self.disks()?.cut_power(STORE)?;
@@ -137,7 +138,7 @@ impl Stage {
         self.restart_after_full_disk().await
     }
 
-    /// Fills the disk completely. The store may exit, but it must keep every acknowledged write.
+    /// Fills the disk completely. The store may exit, but must not lose any acknowledged write.
     pub(crate) async fn disk_completely_full(&mut self) -> anyhow::Result<String> {
         self.fill_disk(true).await?;
         let exit = self.cluster.process(STORE)?.wait_exit(Duration::from_secs(1)).await?;
@@ -196,7 +197,8 @@ impl Stage {
         Ok(())
     }
 
-    /// Starts the store and returns at a random time during its startup or shortly after it.
+    /// Starts the store and sleeps for a random time, so that the next fault hits during startup or
+    /// shortly afterwards.
     async fn start_partway(&mut self) -> anyhow::Result<()> {
         let last = Duration::from_millis(
             *self.starts.last().context("no earlier startup time was recorded")?,
@@ -210,7 +212,7 @@ impl Stage {
     pub(crate) async fn recover(&mut self) -> anyhow::Result<()> {
         self.start(&[STORE])?;
         self.starts.push(millis(self.cluster.ready().await?));
-        // Use a new client, because the old one may still be in reconnect backoff.
+        // Use a new client, because the old client may still be in reconnect backoff.
         let client =
             Dialer::without_failover(self.rng.u64(..)).dial(&self.cluster.endpoints()).await;
         self.client = client.map_err(|failure| anyhow!("cannot connect: {failure}"))?;

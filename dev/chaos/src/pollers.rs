@@ -1,11 +1,12 @@
-//! Polls every scheduler member directly for timestamps and ids, like a client with a stale view of
+//! Polls every scheduler member directly for timestamps and IDs, like a client with a stale view of
 //! the leader.
 //!
-//! The regular client fails over after one second without a response. These pollers keep sending to
-//! every member without waiting for earlier responses, and network partitions do not affect them.
-//! Requests queue in the socket of a paused member, which reads them long after a new leader was
-//! elected. A partitioned member also keeps receiving requests. Any timestamp or id that such a
-//! deposed leader returns must meet the same guarantees as one from the current leader.
+//! The regular client fails over after one second without a response. These pollers instead keep
+//! sending to every member without waiting for earlier responses. They bypass the proxies, so a
+//! partitioned member keeps receiving their requests. Requests to a paused member queue in its
+//! socket, and the member reads them long after a new leader was elected. If a deposed leader
+//! responds with a timestamp or an ID, the value must meet the same guarantees as values from the
+//! current leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +28,8 @@ use crate::{
 /// The interval between requests to each member.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The maximum number of in-flight requests per member. This covers a pause of several seconds.
+/// The maximum number of in-flight requests per member. At one request per `POLL_INTERVAL`, the
+/// limit is reached after a pause of five seconds.
 const IN_FLIGHT_MAX: usize = 100;
 
 /// The request timeout, which is longer than any injected pause.
@@ -41,7 +43,7 @@ pub struct Pollers {
 
 impl Pollers {
     /// Starts polling every scheduler member of `cluster`. `monitor` checks the returned timestamps
-    /// and ids.
+    /// and IDs.
     ///
     /// # Errors
     /// Returns an error if a member's address is invalid.
@@ -110,7 +112,7 @@ impl Member {
     }
 }
 
-/// Treats every RPC error as a definite failure. A timestamp or id that was never received cannot
+/// Treats every RPC error as a definite failure. A timestamp or ID that was never received cannot
 /// cause a violation, so no outcome is indeterminate.
 fn rejected(status: Status) -> Failure {
     Failure::Rejected(status.to_string())

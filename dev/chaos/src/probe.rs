@@ -1,8 +1,9 @@
 //! Availability probes, which send requests continuously and record when they succeed.
 //!
-//! One probe writes a key with a short timeout, and another fetches timestamps. The *gap* of a
-//! fault is the longest interval between two successes, starting from the last success before the
-//! fault. The gap is measured at the client, so it includes reconnects and leader discovery.
+//! One probe writes a key with a short timeout, and another probe fetches timestamps. The *gap* of
+//! a fault is the longest interval between two consecutive successes, counting from the last
+//! success before the fault. The gap is measured at the client, so it includes reconnects and
+//! leader discovery.
 
 use std::{
     sync::{Arc, Mutex},
@@ -17,8 +18,8 @@ use crate::{
     monitor::Monitor,
 };
 
-/// The key that the write probe uses. It sorts after all raw workload keys, so it is in their last
-/// region.
+/// The key that the write probe uses. It sorts after all raw workload keys, so it belongs to the
+/// last region of the raw workload.
 pub const PROBE_KEY: Bytes = Bytes::from_static(b"chaos/probe");
 
 /// The delay between a probe client's requests.
@@ -27,9 +28,10 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// A set of probe tasks and their measurements. Dropping this value aborts the tasks.
 #[derive(Debug, Default)]
 pub struct Probe {
-    /// The times of successful responses in the current window, preceded by the last one before it.
+    /// The times of successful responses in the current window. The first entry is the last success
+    /// before the window.
     successes: Arc<Mutex<Vec<Instant>>>,
-    /// The start time of the most recently started request that succeeded.
+    /// The latest start time of any successful request.
     started: watch::Sender<Option<Instant>>,
     tasks: JoinSet<()>,
 }
@@ -42,7 +44,8 @@ impl Probe {
         });
     }
 
-    /// Starts fetching timestamps from each client. `monitor` checks them for uniqueness and order.
+    /// Starts fetching timestamps from each client. `monitor` checks the timestamps for uniqueness
+    /// and order.
     pub fn start_timestamps<K: Kv>(&mut self, clients: &[K], monitor: &Monitor) {
         let monitor = monitor.clone();
         self.start(clients, move |client| {
@@ -93,8 +96,8 @@ impl Probe {
         longest(&successes, Instant::now())
     }
 
-    /// Waits for a request that starts after this call to succeed. Returns false if none succeeds
-    /// within `limit`.
+    /// Waits until a request succeeds. Only requests that start after this call count. Returns
+    /// false if no such request succeeds within `limit`.
     pub async fn succeeds_within(&self, limit: Duration) -> bool {
         let now = Instant::now();
         let mut started = self.started.subscribe();

@@ -1,8 +1,8 @@
 //! Manages a tinykv process: spawning, waiting for readiness, and signalling.
 //!
-//! [`Launch`] starts the process on ephemeral ports, which the process reports in its ready file.
-//! Output is appended to a log file outside the data directory. The log survives restarts, so that
-//! errors can include its tail.
+//! [`Launch`] starts the process on ephemeral ports, and the process reports the ports in its ready
+//! file. Output is appended to a log file outside the data directory. The log survives restarts, so
+//! that error messages can include the end of the log.
 //!
 //! Dropping a [`Process`] kills and reaps it.
 
@@ -96,7 +96,8 @@ impl Launch {
 }
 
 impl Process {
-    /// Spawns `command`, which is expected to write `ready_file`. Its output is appended to `log`.
+    /// Spawns `command` and appends its output to `log`. The process is expected to write
+    /// `ready_file`.
     ///
     /// # Errors
     /// Returns an error if a stale ready file cannot be removed, the log cannot be opened, or the
@@ -118,7 +119,7 @@ impl Process {
         Ok(Process { child, ready_file, log, started: Instant::now() })
     }
 
-    /// Returns the process id.
+    /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
@@ -130,8 +131,8 @@ impl Process {
     /// Returns an error with the log tail if the process exits or is not ready in time.
     pub async fn ready(&mut self, limit: Duration) -> anyhow::Result<(Ready, Duration)> {
         loop {
-            // tinykv renames the ready file into place, so it should never be partial. If it does
-            // not parse, keep polling and fail at the timeout.
+            // tinykv renames the ready file into place, so the file should never be incomplete. If
+            // parsing fails anyway, keep polling until the timeout.
             if let Ok(text) = fs::read(&self.ready_file)
                 && let Ok(ready) = serde_json::from_slice::<Ready>(&text)
             {
@@ -173,8 +174,8 @@ impl Process {
         self.signal(Signal::STOP)
     }
 
-    /// Waits until all threads have stopped after [`Process::pause`]. No system call is in progress
-    /// after that.
+    /// Waits until all threads have stopped after [`Process::pause`]. Once this method returns, the
+    /// process has no system call in progress.
     ///
     /// # Errors
     /// Returns an error if the process no longer exists or does not stop within `limit`.
@@ -193,8 +194,8 @@ impl Process {
         for thread in fs::read_dir(format!("/proc/{}/task", self.child.id()))? {
             // Skip threads that exited after the directory was listed.
             let Ok(stat) = fs::read_to_string(thread?.path().join("stat")) else { continue };
-            // Split at the last parenthesis, because the thread name before it may contain any
-            // character.
+            // Split at the last parenthesis, because the thread name may itself contain
+            // parentheses.
             let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
             if state != Some('T') {
                 return Ok(false);
@@ -219,7 +220,7 @@ impl Process {
         self.signal(Signal::TERM)
     }
 
-    /// Waits for the process to exit. Returns `None` if it is still running after `limit`.
+    /// Waits for the process to exit. Returns `None` if the process is still running after `limit`.
     ///
     /// # Errors
     /// Returns an error if the process status cannot be polled.

@@ -37,7 +37,7 @@ pub struct Event {
     pub pause_ms: u64,
 }
 
-/// The distribution of write unavailability for one nemesis.
+/// The distribution of write outage durations (gaps) for one nemesis.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Gaps {
     /// The number of samples.
@@ -57,7 +57,7 @@ pub struct Report {
     pub scenario: &'static str,
     /// The random seed of the run.
     pub seed: u64,
-    /// The rounds requested in one-store mode, and 0 otherwise.
+    /// The number of rounds requested in one-store mode, or 0 in cluster mode.
     pub rounds_requested: u32,
     /// The number of faults that were injected and whose outcome was checked.
     pub rounds_executed: u32,
@@ -73,16 +73,16 @@ pub struct Report {
     pub losses_requested: u32,
     /// The number of executed scheduler leader faults.
     pub losses: u32,
-    /// The median TSO unavailability after a scheduler leader fault.
+    /// The median duration of the TSO outage after a scheduler leader fault.
     pub pause_p50_ms: u64,
-    /// The 99th percentile TSO unavailability after a scheduler leader fault.
+    /// The 99th percentile duration of the TSO outage after a scheduler leader fault.
     pub pause_p99_ms: u64,
     /// The number of timestamps checked for uniqueness and order.
     pub timestamps: usize,
-    /// The number of ids checked for uniqueness.
+    /// The number of IDs checked for uniqueness.
     pub ids: usize,
-    /// The number of failed workload calls, excluding transaction conflicts. Some are expected when
-    /// stores fail.
+    /// The number of failed workload calls, excluding transaction conflicts. Failed calls are
+    /// expected while stores are down.
     pub client_errors: u64,
     /// The number of raw keys that lost an acknowledged write.
     pub lost: u64,
@@ -90,17 +90,17 @@ pub struct Report {
     pub linearizable: bool,
     /// The number of committed transactions that lost at least one write.
     pub lost_commits: u64,
-    /// The number of other snapshot isolation anomalies.
+    /// The number of snapshot isolation anomalies other than lost commits.
     pub anomalies: u64,
-    /// The median write unavailability after killing the leader's store.
+    /// The median duration of the write outage after the leader's store is killed.
     pub unavailable_p50_ms: u64,
-    /// The 99th percentile write unavailability after killing the leader's store.
+    /// The 99th percentile duration of the write outage after the leader's store is killed.
     pub unavailable_p99_ms: u64,
     /// The nemeses that this machine cannot run, each with the reason.
     pub skipped: Vec<String>,
     /// The number of executions of each nemesis.
     pub nemeses: BTreeMap<&'static str, u64>,
-    /// The write unavailability for each nemesis.
+    /// The write outage durations for each nemesis.
     pub gaps: BTreeMap<String, Gaps>,
     /// The operation counts of the raw workload.
     #[serde(flatten)]
@@ -123,7 +123,7 @@ pub struct Report {
     /// The executed nemeses, in order.
     pub events: Vec<Event>,
     #[serde(skip)]
-    rests: Vec<u64>,
+    quiet_gaps_ms: Vec<u64>,
     #[serde(skip)]
     first_errors: Vec<String>,
     /// The directory with the logs and data of a failed run.
@@ -132,8 +132,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Creates an empty report for a cluster run with `kills` store kills or `losses` scheduler
-    /// leader faults.
+    /// Creates an empty report for a cluster run with `kills` store kills or `leader_faults`
+    /// scheduler leader faults.
     pub fn new(seed: u64, kills: u32, losses: u32) -> Report {
         let nemeses: &[Nemesis] =
             if 0 < losses { &Nemesis::SCHEDULER_NEMESES } else { &Nemesis::ALL };
@@ -179,9 +179,9 @@ impl Report {
         self.events.push(event);
     }
 
-    /// Records the longest write gap of a fault-free period between two nemeses.
+    /// Records the longest write outage during a fault-free period between two nemeses.
     pub fn record_quiet_period(&mut self, gap_ms: u64) {
-        self.rests.push(gap_ms);
+        self.quiet_gaps_ms.push(gap_ms);
     }
 
     /// Records the errors that the workload clients received.
@@ -216,7 +216,7 @@ impl Report {
         for event in &self.events {
             gaps.entry(event.nemesis.clone()).or_default().push(event.gap_ms);
         }
-        gaps.insert(QUIET_PERIODS.to_owned(), self.rests.clone());
+        gaps.insert(QUIET_PERIODS.to_owned(), self.quiet_gaps_ms.clone());
         self.gaps = gaps.into_iter().map(|(nemesis, gaps)| (nemesis, summary(gaps))).collect();
         let leader_gaps = self.gaps.get(Nemesis::KillLeader.name()).copied().unwrap_or_default();
         self.unavailable_p50_ms = leader_gaps.p50_ms;
@@ -251,9 +251,9 @@ impl Report {
         for reason in &self.skipped {
             text += &format!("SKIPPED: {reason}\n");
         }
-        let rests = (QUIET_PERIODS, self.rests.len() as u64);
+        let quiet_periods = (QUIET_PERIODS, self.quiet_gaps_ms.len() as u64);
         for (nemesis, count) in
-            self.nemeses.iter().map(|(nemesis, count)| (*nemesis, *count)).chain([rests])
+            self.nemeses.iter().map(|(nemesis, count)| (*nemesis, *count)).chain([quiet_periods])
         {
             text += &format!("{nemesis}: {count}");
             if 0 < count {

@@ -1,10 +1,10 @@
 //! Drives one run: starts the nodes and workloads, executes the fault plan, does the final reads,
 //! and checks the histories.
 //!
-//! A cluster uses API V2, which supports raw and transactional keys together. A single store keeps
-//! the default settings and runs only the raw workload. The seed determines the plan and the
-//! victims but not the thread interleaving. A failure may therefore not reproduce, so a failed run
-//! keeps its logs and data.
+//! A cluster run uses API V2, which supports raw and transactional keys together. A one-store run
+//! keeps the default settings and runs only the raw workload. The seed determines the fault plan
+//! and the affected nodes, but not the thread interleaving. A failure may therefore not reproduce,
+//! so a failed run keeps its logs and data.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,7 +47,7 @@ use crate::{
     verify::{HARNESS_TASK, Pending, read_back},
 };
 
-/// The number of workload clients. Each has its own region cache.
+/// The number of workload clients. Each client has its own region cache.
 const CLIENTS: u64 = 3;
 
 /// The number of raw workload tasks per client.
@@ -56,7 +56,7 @@ const TASKS_PER_CLIENT: u16 = 4;
 /// The number of transactional workload tasks per client.
 const TXN_TASKS_PER_CLIENT: u16 = 4;
 
-/// The first task id of the direct readers in the history. Workload tasks have lower ids.
+/// The first task ID of the direct readers in the history. Workload tasks have lower IDs.
 const FIRST_READER_TASK: u16 = 1000;
 
 /// The number of availability probe clients.
@@ -90,8 +90,8 @@ pub struct Options {
     pub seed: u64,
     /// Additional settings for all nodes, as `KEY=VALUE`.
     pub settings: Vec<String>,
-    /// An older tinykv binary. The cluster starts on it, and is then upgraded, downgraded and
-    /// upgraded again.
+    /// An older tinykv binary, for upgrade tests. The cluster starts with this binary, and is then
+    /// upgraded, downgraded and upgraded again.
     pub older: Option<PathBuf>,
 }
 
@@ -100,9 +100,9 @@ pub struct Options {
 pub enum Mode {
     /// All cluster nemeses against three stores and one scheduler member.
     AllFaults {
-        /// The number of store kills. The other faults scale in proportion.
+        /// The number of store kills. Other faults are injected in proportion to this number.
         kills: u32,
-        /// The nemeses to run. An empty list selects all of them.
+        /// The nemeses to run. An empty list selects all nemeses.
         only: Vec<Nemesis>,
     },
     /// Repeated leader faults in a three-member scheduler, followed by membership changes. Clients
@@ -166,8 +166,8 @@ impl Options {
         }
     }
 
-    /// Returns the size of each loop disk in MiB. A saturated store needs more space unless the run
-    /// is meant to fill it.
+    /// Returns the size of each loop disk in MiB. The one-store power cut scenario writes at full
+    /// speed and must not fill the disk, so it gets a larger disk.
     fn disk_mib(&self) -> u64 {
         if matches!(self.mode, Mode::OneStore { scenario: Scenario::PowerCut, .. }) {
             2048
@@ -177,8 +177,8 @@ impl Options {
     }
 }
 
-/// Executes a run and returns its report, which includes any error. `progress` receives each
-/// finished event and the length of the plan.
+/// Executes a run and returns the report. Errors are recorded in the report. After each nemesis,
+/// `progress` is called with the event and the number of planned nemeses.
 pub async fn run(options: Options, progress: impl Fn(&Event, usize)) -> Report {
     let report = match options.mode {
         Mode::AllFaults { kills, .. } => Report::new(options.seed, kills, 0),
@@ -206,7 +206,8 @@ struct Run {
     monitor: Monitor,
     /// The final content of each raw key.
     last: BTreeMap<Bytes, Content>,
-    /// The timestamp of the final snapshot, and the last writer of each transactional key in it.
+    /// The timestamp of the final snapshot, and the last writer of each transactional key in that
+    /// snapshot.
     last_txns: Option<(u64, BTreeMap<Key, Writer>)>,
 }
 
@@ -239,7 +240,7 @@ impl Run {
         let network = Network::start(&cluster).await?;
         for node_id in cluster.node_ids() {
             cluster.start(node_id)?;
-            // The proxies must know the process before it opens a connection.
+            // The proxies need the node's process ID before the node opens a connection.
             network.update_pids(&cluster);
         }
         let starts = vec![millis(cluster.ready().await?)];
@@ -269,8 +270,8 @@ impl Run {
         }))
     }
 
-    /// Creates loop disks if the plan needs them. If the machine forbids that, drops those faults
-    /// from the plan.
+    /// Creates loop disks if the plan needs them. If the machine does not support loop disks,
+    /// removes the disk faults from the plan.
     fn create_disks(&mut self, cluster: &mut Cluster) -> Option<Disks> {
         let needs: BTreeSet<_> =
             self.plan.iter().filter(|n| n.needs_disks()).map(|n| n.name()).collect();
@@ -285,8 +286,8 @@ impl Run {
         disks.ok()
     }
 
-    /// Returns the client configuration. A short per-attempt timeout is only used when stores can
-    /// fail and have replicas to fail over to.
+    /// Returns the client configuration. Clients use a short per-attempt timeout only if the run
+    /// injects store faults and there are other replicas to fail over to.
     fn dialer(&self) -> fn(u64) -> Dialer {
         if matches!(self.options.mode, Mode::AllFaults { .. }) {
             workload_dialer
@@ -401,8 +402,8 @@ impl Run {
         Ok(())
     }
 
-    /// Checks the histories and completes the report. A failed run also writes the histories to its
-    /// directory.
+    /// Checks the histories and completes the report. If the run failed, also writes the histories
+    /// to the run's directory.
     fn finish(self, outcome: anyhow::Result<()>) -> Report {
         let mut report = self.report;
         report.counts = self.recorder.counts();

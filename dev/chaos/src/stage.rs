@@ -1,8 +1,8 @@
 //! Executes nemeses against a cluster under load.
 //!
-//! A nemesis completes when all nodes are running, all links are healed, and a write that started
-//! afterwards has been acknowledged. Only then is the nemesis counted as executed. The run fails if
-//! recovery takes longer than `AVAILABILITY_TIMEOUT`.
+//! A nemesis completes when all nodes are running, all links are healed, and a new write has been
+//! acknowledged. Only then is the nemesis counted as executed. The run fails if recovery takes
+//! longer than `AVAILABILITY_TIMEOUT`.
 
 use std::{process::ExitStatus, time::Duration};
 
@@ -56,7 +56,7 @@ pub struct Stage {
     pub regions: Regions,
     /// The history of raw operations.
     pub recorder: Recorder,
-    /// Checks ids and timestamps.
+    /// Checks IDs and timestamps.
     pub monitor: Monitor,
     /// The raw workload, while it is running.
     pub load: Option<RawLoad>,
@@ -66,7 +66,7 @@ pub struct Stage {
     pub writers: u16,
     /// Startup times in one-store mode, in milliseconds.
     pub starts: Vec<u64>,
-    /// Picks victims and delays.
+    /// The random number generator that picks the affected nodes and the delays.
     pub rng: fastrand::Rng,
     /// The start time of the workload.
     pub begin: Instant,
@@ -155,8 +155,9 @@ impl Stage {
         })
     }
 
-    /// Runs the workload without faults for `from` to `to` milliseconds, and at least until `next`.
-    /// Returns the longest interval without an acknowledged write, in milliseconds.
+    /// Runs the workload without faults for a random time between `from` and `to` milliseconds, and
+    /// at least until `next`. Returns the longest interval without an acknowledged write, in
+    /// milliseconds.
     ///
     /// # Errors
     /// Returns an error if the cluster is unavailable or a node has exited.
@@ -182,7 +183,8 @@ impl Stage {
         Duration::from_millis(self.rng.u64(from..to))
     }
 
-    /// Finds the leader of the probe's region, which is the store that accepts a leader read.
+    /// Returns the leader of the region that contains the probe key. The leader is found by sending
+    /// a leader read to each store.
     async fn leader(&self) -> anyhow::Result<NodeId> {
         let begin = Instant::now();
         while begin.elapsed() < AVAILABILITY_TIMEOUT {
@@ -260,7 +262,7 @@ impl Stage {
             self.cluster.stop(node_id).await?;
             self.start(&[node_id])?;
             self.wait_available().await?;
-            // Let this store catch up before restarting the next one.
+            // Let this store catch up before restarting the next store.
             sleep(self.random_delay(300, 600)).await;
         }
         Ok(names(&self.cluster.stores()))
@@ -285,8 +287,8 @@ impl Stage {
 
     async fn power_cut(&mut self, node_ids: &[NodeId]) -> anyhow::Result<String> {
         // Kill the stores before cutting the power. An fsync that is in progress during the file
-        // system shutdown may falsely succeed (docs/internals/testing.md). A live store would then
-        // acknowledge lost entries to its peers.
+        // system shutdown may falsely succeed (docs/internals/testing.md). A running store would
+        // then acknowledge Raft entries to its peers even though the entries are lost.
         self.cluster.kill(node_ids)?;
         let disks = self.disks()?;
         for node_id in node_ids {
@@ -314,7 +316,7 @@ impl Stage {
         Ok(format!("{node_id} ({status})"))
     }
 
-    /// Waits for a store whose disk has failed to exit with an error.
+    /// Waits for a store to exit after its disk has failed. The exit status must be an error.
     pub(crate) async fn await_exit_on_disk_failure(
         &mut self,
         node_id: NodeId,
@@ -346,8 +348,8 @@ impl Stage {
         let mut details = if completely { "completely full" } else { "nearly full" }.to_owned();
         let exited = self.cluster.process(node_id)?.wait_exit(Duration::ZERO).await?;
         if let Some(status) = exited {
-            // A store may exit on a completely full disk to avoid a partial write. It must keep
-            // running on a nearly full one.
+            // A store may exit on a completely full disk to avoid a partial write. On a nearly full
+            // disk, the store must keep running.
             if !completely {
                 bail!("{node_id} exited with {status} although its disk had free space");
             }
@@ -389,8 +391,8 @@ impl Stage {
         Ok(names(&node_ids))
     }
 
-    /// Raises the feature level, then checks that a store fails to start with the older version and
-    /// recovers with the newer one.
+    /// Raises the feature level. Then checks that a store fails to start with the older version,
+    /// and restarts the store with the newer version.
     async fn raise_level(&mut self) -> anyhow::Result<String> {
         let begin = Instant::now();
         // Retry, because stores only report their supported level to the scheduler periodically.

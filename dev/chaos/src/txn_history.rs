@@ -1,8 +1,8 @@
 //! Records the history of the transactional workload and checks it.
 //!
-//! Each value encodes its writer and an amount, so every read identifies the transaction that it
-//! observed. `check::transactions` checks snapshot isolation. This module adds the value encoding,
-//! the bank invariant on the total balance, and the counts.
+//! Each value encodes its writer and an amount, so every read identifies the transaction that wrote
+//! the value. `check::transactions` checks snapshot isolation. This module adds the value encoding,
+//! the check that the total balance is constant, and transaction counts for the report.
 
 use std::{
     collections::BTreeMap,
@@ -87,7 +87,7 @@ struct State {
 #[derive(Clone, Debug)]
 pub struct TxnRecorder {
     state: Arc<Mutex<State>>,
-    /// Receives violations that are detected without analysing the history.
+    /// Receives violations that can be detected immediately, such as corrupt values.
     monitor: Monitor,
 }
 
@@ -101,26 +101,26 @@ impl TxnRecorder {
         self.state.lock().expect("history mutex poisoned")
     }
 
-    /// Returns the highest acknowledged commit timestamp. Every timestamp requested after this call
-    /// must see that commit.
+    /// Returns the highest acknowledged commit timestamp. A timestamp requested after this call
+    /// must not be lower than the returned value.
     pub fn newest_commit(&self) -> u64 {
         self.state().all.newest_commit()
     }
 
-    /// Records the timestamp `ts`, which was requested after [`TxnRecorder::newest_commit`]
-    /// returned `newest_commit`.
+    /// Checks a timestamp from the TSO. `newest_commit` is the result of
+    /// [`TxnRecorder::newest_commit`] from before `ts` was requested.
     pub fn timestamp(&self, newest_commit: u64, ts: u64) {
         self.state().all.timestamp(newest_commit, ts);
     }
 
-    /// Records the start of a transaction and returns its id.
+    /// Records the start of a transaction and returns its ID.
     pub fn begin(&self, newest_commit: u64, start_ts: u64) -> Writer {
         let mut state = self.state();
         state.all.timestamp(newest_commit, start_ts);
         state.all.begin(start_ts)
     }
 
-    /// Decodes a value from the key `number` without recording a snapshot read. This suits locking
+    /// Decodes a value from the key `number` without recording a snapshot read. Used for locking
     /// reads, whose read timestamp is unknown. Reports a violation and returns `None` if the value
     /// is corrupt.
     pub fn decode_value(&self, number: Key, found: Option<&[u8]>) -> Option<TxnValue> {
@@ -155,8 +155,8 @@ impl TxnRecorder {
         Some(writers)
     }
 
-    /// Records that a transaction is about to send its commit. `changes` pairs each written key
-    /// with the writer it overwrites.
+    /// Records that a transaction is about to send its commit. `changes` lists each written key,
+    /// with the transaction that wrote the version being overwritten.
     pub fn sent(&self, writer: Writer, changes: &[(Key, Writer)]) {
         let mut state = self.state();
         state.counts.transactions_unknown += 1;
@@ -196,9 +196,9 @@ impl TxnRecorder {
         self.state().counts
     }
 
-    /// Runs the snapshot isolation checker. `last` is the timestamp of the final snapshot and the
-    /// last writer of each key in it. Without a final snapshot, only the anomalies already detected
-    /// are returned.
+    /// Runs the snapshot isolation checker. `last` holds the timestamp of the final snapshot and
+    /// the last writer of each key in that snapshot. Without a final snapshot, returns only the
+    /// anomalies that were already detected.
     pub fn check(&self, last: Option<&(u64, BTreeMap<Key, Writer>)>) -> CheckResult {
         let mut state = self.state();
         match last {

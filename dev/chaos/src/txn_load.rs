@@ -1,9 +1,9 @@
 //! The transactional workload: bank transfers, counter increments, and snapshot reads of all keys.
 //!
-//! Every write is a read-modify-write, which exposes lost commits and lost updates. The total
-//! balance is constant, which exposes partially applied transactions. Transactions are optimistic
-//! or pessimistic, and use 1PC, async commit or 2PC. Some roll back, and some clients crash and
-//! leave locks for others to resolve. MVCC GC runs throughout.
+//! Every write is a read-modify-write, so lost commits and lost updates can be detected. The total
+//! balance is constant, so partially applied transactions can be detected. Transactions are
+//! optimistic or pessimistic, and use 1PC, async commit or 2PC. Some transactions roll back. Some
+//! clients crash and leave locks for other clients to resolve. MVCC GC runs throughout.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -40,12 +40,12 @@ const TXN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum delay between the start of a commit and a simulated client crash.
 const CRASH_DELAY_MAX: Duration = Duration::from_millis(20);
 
-/// The interval between the snapshot reads that resolve leftover locks, so that the GC safe point
-/// can advance.
+/// The interval between GC safe point updates. Each update starts with a snapshot read that
+/// resolves leftover locks.
 const GC_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How far the GC safe point lags. It exceeds the lifetime of a transaction plus any delay of its
-/// last request.
+/// How far the GC safe point lags behind the current time. The lag exceeds the lifetime of a
+/// transaction plus the longest delay of its last request.
 const GC_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A running transactional workload.
@@ -81,8 +81,8 @@ impl TxnLoad {
         TxnLoad { stop, tasks }
     }
 
-    /// Waits for in-flight transactions and stops the workload. Returns the failures up to the time
-    /// of this call.
+    /// Stops the workload and waits for in-flight transactions. Returns the failures that occurred
+    /// before this call.
     pub async fn stop(mut self) -> Tally {
         self.stop.send_replace(true);
         let mut tally = Tally::default();
@@ -96,7 +96,7 @@ impl TxnLoad {
 /// Writes the initial value of every key that does not exist yet.
 ///
 /// # Errors
-/// Returns an error if a transaction fails. It is safe to call this again.
+/// Returns an error if a transaction fails. The function can safely be retried.
 pub async fn fill<T: Txns>(txns: &T, recorder: &TxnRecorder) -> CallResult<()> {
     let numbers: Vec<Key> = (0..KEYS).collect();
     for numbers in numbers.chunks(FILL_BATCH) {
@@ -158,8 +158,10 @@ async fn commit<T: Txn>(
 
 /// Advances the GC safe point periodically.
 ///
-/// A snapshot read of all keys resolves the locks of transactions that may have committed before
-/// its timestamp. Only then may GC remove the records that decide those transactions.
+/// GC may remove the commit and rollback records that are needed to resolve a transaction's locks,
+/// so old locks must be resolved first. A snapshot read of all keys resolves the locks below its
+/// timestamp. The safe point is therefore only advanced to the timestamp of an earlier snapshot
+/// read.
 async fn advance_safe_point<T: Txns>(
     txns: T,
     recorder: TxnRecorder,
@@ -177,7 +179,7 @@ async fn advance_safe_point<T: Txns>(
             safe_point = Some(ts);
         }
         if let Some(ts) = safe_point {
-            // After a failure, the next update advances the safe point further.
+            // A failed update is not retried, because the next update uses a later safe point.
             tally.record(txns.advance_safe_point(ts).await, &stopped);
         }
         let _ = timeout(GC_INTERVAL, stopped.wait_for(|stopped| *stopped)).await;
@@ -197,7 +199,7 @@ struct Task<T> {
 enum End {
     Commit,
     Rollback,
-    /// The client crashes this long after it starts to commit.
+    /// The client crashes after this delay, measured from the start of the commit.
     Crash(Duration),
 }
 
@@ -221,8 +223,8 @@ impl<T: Txns> Task<T> {
         tally
     }
 
-    /// Transfers money from one account to several others. Sometimes one of the accounts is only
-    /// locked, not written.
+    /// Transfers money from one account to one or more other accounts. Sometimes one of the
+    /// accounts is only locked, not written.
     async fn transfer(&mut self) -> CallResult<()> {
         let count = if self.rng.u32(0..4) < 3 { 2 } else { self.rng.usize(3..=TRANSFER_KEYS_MAX) };
         let mut accounts: Vec<Key> = Vec::new();
@@ -256,15 +258,15 @@ impl<T: Txns> Task<T> {
         let mode = modes[self.rng.usize(0..modes.len())];
         let end = match (locking, self.rng.u32(0..4000)) {
             (_, 0..100) => End::Rollback,
-            // Crashes are rare, because the leftover locks block other transactions for seconds.
-            // Pessimistic locks block them the longest.
+            // Crashes are rare, because leftover locks block other transactions for seconds.
+            // Pessimistic locks block for longest, so pessimistic transactions crash least often.
             (Locking::Pessimistic, 100) | (Locking::Optimistic, 100..112) => {
                 End::Crash(CRASH_DELAY_MAX.mul_f64(self.rng.f64()))
             }
             _ => End::Commit,
         };
         let changing = change(&self.txns, &self.recorder, by, locking, mode, end);
-        // A timeout drops the transaction, which also acts as a client crash.
+        // A timeout drops the transaction, which has the same effect as a client crash.
         let timed_out =
             |_| Err(Failure::Unknown(format!("transaction timed out after {TXN_TIMEOUT:?}")));
         timeout(TXN_TIMEOUT, changing).await.unwrap_or_else(timed_out)
@@ -306,8 +308,8 @@ async fn change<T: Txns>(
     }
 }
 
-/// Reads the keys and buffers their new values. Returns each written key with the writer that it
-/// overwrites.
+/// Reads the keys and buffers their new values. Returns each written key, with the transaction that
+/// wrote the version being overwritten.
 async fn prepare<T: Txn>(
     txn: &mut T,
     recorder: &TxnRecorder,

@@ -26,7 +26,8 @@ pub trait Txns: Clone + Send + Sync + 'static {
     /// The transaction type.
     type Txn: Txn;
 
-    /// Begins a transaction. Its commit uses `mode`, or falls back to a mode with more phases.
+    /// Begins a transaction. The commit uses `mode` if possible, and otherwise falls back to async
+    /// commit or 2PC.
     fn begin(
         &self,
         locking: Locking,
@@ -34,7 +35,7 @@ pub trait Txns: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = CallResult<Self::Txn>> + Send;
 
     /// Reads `keys` at a fresh timestamp, and returns the timestamp and the values. `keys` must be
-    /// sorted, and must include every existing key between the first and the last.
+    /// sorted, and must include every existing key between its first and last element.
     fn read_snapshot(
         &self,
         keys: &[Bytes],
@@ -45,7 +46,7 @@ pub trait Txns: Clone + Send + Sync + 'static {
     fn advance_safe_point(&self, safe_point: u64) -> impl Future<Output = CallResult<()>> + Send;
 }
 
-/// An open transaction. Dropping it simulates a client crash.
+/// An open transaction. Dropping the transaction simulates a client crash.
 pub trait Txn: Send + Sync + 'static {
     /// Returns the start timestamp.
     fn start_ts(&self) -> u64;

@@ -1,13 +1,14 @@
 //! Self-describing values.
 //!
-//! A value holds its sequence number and a filler derived from that number and the key. A checker
-//! can therefore distinguish a torn value, a value of another key and a value of an older write.
+//! A value holds its sequence number, followed by filler bytes derived from the sequence number and
+//! the key. A checker can therefore tell whether a value is torn, belongs to another key, or comes
+//! from an older write.
 
 use bytes::Bytes;
 
 use crate::monitor::Violation;
 
-/// The prefix of keys whose values are always large. These keys fill a disk quickly.
+/// The prefix of keys whose values are always large. Writing these keys fills a disk quickly.
 pub const LARGE: &str = "chaos/large/";
 
 /// Returns the deterministic value for write number `sequence` of `key`. Most values are under 256

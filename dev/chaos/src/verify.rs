@@ -13,13 +13,13 @@ use crate::{
     probe::PROBE_KEY,
 };
 
-/// The task id of the harness's own operations in the history.
+/// The task ID of the harness's own operations in the history.
 pub const HARNESS_TASK: u16 = 2000;
 
 /// The prefix of every raw key of a run.
 const PREFIX: &[u8] = b"chaos/";
 
-/// The number of pairs per scan request. A page of the largest values must fit in one response.
+/// The number of pairs per scan request. This many maximum-size values must fit in one response.
 const PAGE: u32 = 64;
 
 /// The number of gets in flight.
@@ -28,14 +28,14 @@ const CONCURRENT_GETS: usize = 32;
 /// Whether indeterminate writes can still take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pending {
-    /// A process that received the writes is still running, so they may apply later.
+    /// A process that received the writes is still running, so the writes may apply later.
     MayApply,
     /// The only store has crashed since the writes were sent, so their outcome is final.
     Final,
 }
 
-/// Returns the content of every key in the history. Reports unexpected keys, and scans that
-/// disagree with gets.
+/// Reads and returns the content of every key in the history. Reports a violation for any
+/// unexpected key, and for any scan result that disagrees with a get.
 ///
 /// # Errors
 /// Returns an error if a read fails.
