@@ -2,8 +2,8 @@
 //! only what clients observed.
 //!
 //! Each element is appended exactly once. A list therefore reveals the order of its writers, and a
-//! read reveals where the reader falls in that order. This yields Adya's dependency graph between
-//! transactions:
+//! read reveals where the reader falls in that order. From these orders, the checker builds Adya's
+//! dependency graph between transactions:
 //!
 //! | edge | from | to |
 //! |---|---|---|
@@ -12,7 +12,7 @@
 //! | `rw` | a reader of a list | the writer of the next element |
 //! | real time | a transaction that completed | a transaction that began afterwards |
 //!
-//! Snapshot isolation forbids every cycle in this graph, except those with two consecutive `rw`
+//! Snapshot isolation forbids every cycle in this graph, except cycles with two consecutive `rw`
 //! edges (*write skew*). A forbidden cycle is classified by its edges:
 //!
 //! - G0 has only `ww` edges.
@@ -59,8 +59,8 @@ pub struct History {
     entries: Vec<Entry>,
 }
 
-/// Maps each `(key, element)` pair to its writer, and to whether it was that writer's last append
-/// to the key.
+/// Maps each `(key, element)` pair to `(writer, is_last)`. `is_last` is true if the element was the
+/// writer's last append to the key.
 type Writers = BTreeMap<(u64, u64), (usize, bool)>;
 
 impl History {
@@ -134,8 +134,8 @@ impl History {
         })
     }
 
-    /// Returns the version order of each key, which is the longest list read from it. Checks that
-    /// every read is valid and is a prefix of that list.
+    /// Returns the version order of each key: the longest list that was read from the key. Checks
+    /// that every read is valid and is a prefix of the version order.
     fn orders(&self, writers: &Writers) -> Result<BTreeMap<u64, &[u64]>, Violation> {
         let mut orders: BTreeMap<u64, &[u64]> = BTreeMap::new();
         for (reader, key, list) in self.reads() {
@@ -187,8 +187,8 @@ impl History {
         Ok(orders)
     }
 
-    /// Checks that every append acknowledged before some read of its key began appears in that
-    /// key's version order.
+    /// Checks for lost appends. If a read of a key began after an append to the key was
+    /// acknowledged, the key's version order must contain the appended element.
     fn check_lost_appends(&self, orders: &BTreeMap<u64, &[u64]>) -> Verdict {
         let mut latest_read_begin: BTreeMap<u64, u64> = BTreeMap::new();
         for (reader, key, _) in self.reads() {

@@ -34,7 +34,7 @@ pub enum Action {
     },
 }
 
-/// What a response reveals about the register's state just before the operation.
+/// What a response reveals about the register's state just before the operation took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seen {
     /// The response reveals nothing.
@@ -76,7 +76,8 @@ impl History {
         Operation(self.entries.len() - 1)
     }
 
-    /// Records that `operation` completed at time `end`, having observed `seen`.
+    /// Records that `operation` completed at time `end`. `observed` is what the response revealed
+    /// about the register.
     pub fn completed(&mut self, operation: Operation, end: u64, seen: Seen) {
         self.entries[operation.0].state = State::Completed { end, seen };
     }
@@ -105,7 +106,8 @@ impl History {
     ///
     /// # Errors
     /// Returns a [`Violation`] that identifies the first response that cannot be linearized. Also
-    /// returns one if a read saw an impossible value, or if the search exceeds its state limit.
+    /// returns a violation if a read saw an impossible value, or if the search exceeds its state
+    /// limit.
     pub fn check(&self) -> Verdict {
         let first_seen = self.first_seen()?;
         let has_was_not = self
@@ -121,10 +123,10 @@ impl History {
                 (State::Rejected, _) => continue,
                 (State::Completed { end, seen }, _) => (end, seen),
                 (State::Open, Some(value)) => match first_seen.get(&value) {
-                    // An indeterminate swap whose value was observed must have found its expected
-                    // state.
+                    // If the value of an indeterminate write was observed, the write took effect.
+                    // For a swap, this also means that the comparison succeeded.
                     Some(end) => (*end, succeeded(action)),
-                    // Even an unobserved write may be needed to explain a `WasNot` response.
+                    // Even an unobserved write may be needed to explain a `NotEquals` observation.
                     None if has_was_not => (u64::MAX, Seen::Nothing),
                     None => continue,
                 },
@@ -156,8 +158,8 @@ impl History {
     /// Checks that no acknowledged write was lost, given that the register holds `last` after all
     /// operations.
     ///
-    /// This is weaker than [`History::check`] with a final read, but a failure always means data
-    /// loss.
+    /// This check is weaker than [`History::check`] with a final read, but a failure always means
+    /// data loss.
     ///
     /// # Errors
     /// Returns a [`Violation`] if an acknowledged write began after the write of `last` had
@@ -179,7 +181,8 @@ impl History {
                 latest = latest.max(Some(end));
             }
         }
-        // A value that was never written is not a lost write. `check` reports that case.
+        // If `last` was never written, this is not a lost write. `check` reports the impossible
+        // value instead.
         let Some(latest) = latest else { return Ok(()) };
         let lost = self.entries.iter().find(|entry| {
             let State::Completed { seen, .. } = entry.state else { return false };
@@ -202,7 +205,8 @@ impl History {
         }
     }
 
-    /// Maps each observed value to the earliest completion time of an operation that observed it.
+    /// Maps each observed value to the earliest completion time among the operations that observed
+    /// the value.
     fn first_seen(&self) -> Result<BTreeMap<u64, u64>, Violation> {
         let mut writers: BTreeMap<u64, &Entry> = BTreeMap::new();
         for entry in &self.entries {
@@ -236,8 +240,8 @@ impl History {
                 format!("value {value} was observed at {end} by {:?}, but {reason}", entry.action);
             return Err(Violation::new(property, details));
         }
-        // If the value of an indeterminate swap was observed, the swap succeeded and so observed
-        // its expected value too.
+        // If the new value of an indeterminate swap was observed, the swap succeeded. The swap's
+        // expected value therefore counts as observed too.
         let mut stack: Vec<u64> = seen_at.keys().copied().collect();
         while let Some(value) = stack.pop() {
             let Entry { action, state: State::Open, .. } = writers[&value] else { continue };

@@ -2,7 +2,8 @@
 //!
 //! A checker takes a history of operations, each with its invocation time, its completion time and
 //! its result. Checkers do not depend on a network or a clock, so the simulator and the chaos tests
-//! on real processes share them. Each checker has tests that plant the anomalies it must detect.
+//! use the same checkers. Each checker is tested on histories that contain the anomalies it must
+//! detect.
 #![forbid(unsafe_code)]
 
 pub mod append;

@@ -2,17 +2,17 @@
 //! that every transaction reads one snapshot, commits atomically and is not lost.
 //!
 //! The checker needs no access to the store's internals. A transaction writes only keys that it has
-//! read, and every value identifies its writer. A key's final value therefore identifies its last
-//! writer, which identifies the value that it replaced, and so on back to the initial state. This
-//! chain is the key's version order.
+//! read, and every value identifies its writer. A key's final value therefore identifies the last
+//! writer, and the history records which version that writer replaced. Following these links back
+//! to the initial state gives the key's version order.
 //!
 //! An acknowledged write that is missing from the version order is lost. If two transactions
-//! replaced the same version, one of them is lost. An indeterminate transaction committed if it
-//! appears in the version order of all its keys.
+//! replaced the same version, one of them is lost. An indeterminate transaction counts as committed
+//! if it appears in the version order of all its keys.
 //!
-//! Reads are placed between the versions by their timestamps, which bounds each transaction's
-//! commit timestamp. If the bounds are empty or exclude the acknowledged commit timestamp, some
-//! read did not see its snapshot.
+//! The timestamps of reads give a lower and an upper bound for each transaction's commit timestamp.
+//! If the bounds contradict each other or exclude the acknowledged commit timestamp, then some read
+//! did not see a consistent snapshot.
 
 use std::{collections::BTreeMap, fmt, ops::Range};
 
@@ -21,7 +21,7 @@ use crate::Violation;
 /// Identifies a key.
 pub type Key = u32;
 
-/// Identifies a transaction, and also the values that it wrote.
+/// A transaction ID. Each value carries the ID of the transaction that wrote it.
 pub type Writer = u64;
 
 /// The pseudo-writer of the initial state, in which every key is absent.
@@ -42,7 +42,8 @@ enum State {
 struct Entry {
     start_ts: u64,
     state: State,
-    /// The index of the transaction's first write in `changes`. Its `count` writes are contiguous.
+    /// The index of the transaction's first write in `changes`. The transaction's `count` writes
+    /// are stored contiguously.
     first: usize,
     count: usize,
 }
@@ -92,7 +93,7 @@ impl fmt::Display for Change {
 pub struct Transactions {
     entries: Vec<Entry>,
     changes: Vec<Change>,
-    /// For each key, the reads that found it absent.
+    /// For each key, the timestamp range of the reads that found the key absent.
     empty: BTreeMap<Key, ReadRange>,
     newest_commit: u64,
     /// The violations that were detected while the history was being recorded.
@@ -115,7 +116,7 @@ impl Transactions {
     }
 
     /// Checks a timestamp from the TSO. `ts` was requested after a commit at `newest_commit` had
-    /// been acknowledged, so it must not be lower.
+    /// been acknowledged, so `ts` must not be lower than `newest_commit`.
     pub fn timestamp(&mut self, newest_commit: u64, ts: u64) {
         if ts < newest_commit {
             let details = format!("timestamp {ts} was allocated after a commit at {newest_commit}");
@@ -145,7 +146,7 @@ impl Transactions {
     }
 
     /// Records a transaction's writes just before its commit is sent. `changes` lists each written
-    /// key once, with the writer of the version that the transaction read and is replacing.
+    /// key once, with the transaction that wrote the version being overwritten.
     pub fn sent(&mut self, writer: Writer, changes: &[(Key, Writer)]) {
         let first = self.changes.len();
         let change = |(key, replaced): &(Key, Writer)| Change {
@@ -180,8 +181,8 @@ impl Transactions {
         &self.anomalies
     }
 
-    /// Checks the whole history. `last` is the result of a final read at `ts`, which must follow
-    /// all other operations and cover every key that was ever written.
+    /// Checks the whole history. `last` is the result of a final read at `ts`. The final read must
+    /// come after all other operations, and must include every key that was ever written.
     pub fn check(&mut self, ts: u64, last: &BTreeMap<Key, Writer>) -> CheckResult {
         for (key, writer) in last {
             self.read(ts, *key, *writer);
@@ -221,7 +222,7 @@ impl Transactions {
         &mut self.entries[writer as usize - 1]
     }
 
-    /// Returns the index in `changes` of the write of `writer` to `key`.
+    /// Returns the index in `changes` of transaction `writer`'s write to `key`.
     fn change(&self, writer: Writer, key: Key) -> Option<usize> {
         self.entry(writer)?.indexes().find(|index| self.changes[*index].key == key)
     }
@@ -230,7 +231,7 @@ impl Transactions {
 /// The version orders of all keys, reconstructed from their final values.
 struct VersionOrders<'a> {
     all: &'a Transactions,
-    /// For each write, whether it is part of its key's version order.
+    /// For each write, whether the write is part of its key's version order.
     is_kept: Vec<bool>,
     /// For each write, the index of the write that replaced it.
     next: Vec<Option<usize>>,
@@ -254,14 +255,14 @@ impl<'a> VersionOrders<'a> {
         self.anomalies.push(Violation::new(property, details));
     }
 
-    /// Reconstructs the version order of `key` by following replaced versions back from its final
-    /// writer.
+    /// Reconstructs the version order of `key`. Starts at the final writer, `last`, and repeatedly
+    /// steps back to the version that the current writer replaced.
     fn follow(&mut self, key: Key, last: Writer) {
         let mut next = None;
         let mut writer = last;
         while writer != NO_WRITER {
-            // A version that was never written has already been reported by the read that observed
-            // it.
+            // If this version was never written, the violation was already reported when the
+            // version was read.
             let Some(index) = self.all.change(writer, key) else { return };
             if std::mem::replace(&mut self.is_kept[index], true) {
                 let details = format!(
@@ -311,14 +312,15 @@ impl<'a> VersionOrders<'a> {
         }
     }
 
-    /// Checks that every committed transaction has a valid commit timestamp. The timestamp must be
-    /// above the versions it replaced and all reads that missed it, and at or below all reads that
-    /// saw it.
+    /// Checks that every committed transaction has a valid commit timestamp. The commit timestamp
+    /// must be higher than the commit timestamps of the replaced versions, and higher than the
+    /// timestamp of every read that returned a replaced version. It must not be higher than the
+    /// timestamp of any read that returned the transaction's own writes.
     fn check_commit_timestamps(&mut self) {
         let all = self.all;
         let count = all.entries.len();
-        // Visit transactions in topological order. Track each one's number of unvisited
-        // predecessors and its earliest possible commit timestamp.
+        // Visit transactions in topological order. For each transaction, track the number of
+        // unvisited predecessors and the earliest possible commit timestamp.
         let mut in_degree = vec![0_u32; count];
         let mut earliest: Vec<u64> = all.entries.iter().map(|entry| entry.start_ts + 1).collect();
         let mut is_pending = vec![false; count];

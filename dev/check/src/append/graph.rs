@@ -12,8 +12,9 @@ pub(super) enum Edge {
     Time,
 }
 
-/// A dependency graph. The first `transactions` nodes are transactions. The remaining nodes are
-/// points in time, which keep the number of real-time edges linear rather than quadratic.
+/// A dependency graph. The first `transactions` nodes are transactions, and the remaining nodes are
+/// points in time. Real-time edges go through the time nodes, so that the number of edges is linear
+/// instead of quadratic.
 #[derive(Debug)]
 pub(super) struct Graph {
     transactions: usize,
@@ -34,8 +35,8 @@ const PROPERTIES: [(&str, &[Edge]); 4] = [
 const G_SINGLE: &str = "G-single: no read skew";
 const LONG_FORK: &str = "long fork: readers agree on the order of writes";
 
-/// A node in the search, and whether it was reached through an `rw` edge. The search never follows
-/// two `rw` edges in a row.
+/// A search state: a node, and whether the node was reached through an `rw` edge. The search never
+/// follows two `rw` edges in a row.
 type Visit = (usize, bool);
 
 impl Graph {
@@ -50,8 +51,8 @@ impl Graph {
         }
     }
 
-    /// Adds the real-time edges. `times` has each transaction's invocation time and, if it
-    /// committed, its completion time.
+    /// Adds the real-time edges. `times` holds each transaction's invocation time, and its
+    /// completion time if the transaction committed.
     pub(super) fn add_times(&mut self, times: &[(u64, Option<u64>)]) {
         let mut ends: Vec<(u64, usize)> =
             times.iter().enumerate().filter_map(|(node, (_, end))| Some(((*end)?, node))).collect();
@@ -107,7 +108,7 @@ impl Graph {
     }
 
     /// Finds a cycle that uses only the given edge kinds and has no two consecutive `rw` edges.
-    /// Returns its nodes, each with its outgoing edge.
+    /// Returns the cycle's nodes, each with its outgoing edge.
     fn find_cycle(&self, kinds: &[Edge]) -> Option<Vec<(usize, Edge)>> {
         #[derive(Clone, Copy, PartialEq, Eq)]
         enum Seen {
@@ -120,7 +121,7 @@ impl Graph {
             if seen[start][0] != Seen::Unvisited {
                 continue;
             }
-            // The DFS stack. Each entry has the index of the next edge to try.
+            // The DFS stack. Each entry holds a search state and the index of the next edge to try.
             let mut stack: Vec<(Visit, usize)> = vec![((start, false), 0)];
             seen[start][0] = Seen::OnStack;
             while let Some(((node, after_rw), tried)) = stack.last_mut() {

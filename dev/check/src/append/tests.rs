@@ -1,10 +1,10 @@
-//! Tests for the list-append checker. Each test builds a history that has an anomaly, or a valid
-//! history that resembles one.
+//! Tests for the list-append checker. Each test builds either a history with an anomaly, or a valid
+//! history that looks similar to an anomaly.
 
 use super::*;
 
 /// A test transaction: its invocation and completion times, its reads and its appends. A completion
-/// time of 0 marks it as indeterminate.
+/// time of 0 marks the transaction as indeterminate.
 struct TestTxn {
     times: (u64, u64),
     reads: &'static [(u64, &'static [u64])],
@@ -162,8 +162,8 @@ fn detects_invalid_lists() {
     assert_eq!(anomaly(&swapped), "reads of a list are prefixes of one another");
 }
 
-/// Generates random histories that satisfy snapshot isolation, which must pass. Then adds a stale
-/// read to each history, which must fail.
+/// Generates random histories that satisfy snapshot isolation, and expects the checker to accept
+/// them. Then adds a stale read to each history, and expects the checker to reject it.
 #[test]
 fn accepts_random_valid_histories_and_detects_stale_read() {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;

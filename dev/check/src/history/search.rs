@@ -2,26 +2,28 @@
 //!
 //! This is a backtracking search in the style of Wing and Gong ("Testing and Verifying Concurrent
 //! Objects", 1993) and Lowe ("Testing for linearizability", 2017). It processes completions in time
-//! order. An operation must be linearized by the time it completes, so at each completion the
-//! search tries the pending operations, in order of their completion times. It backtracks when no
-//! candidate remains.
+//! order. An operation must be linearized by the time it completes. At each completion, the search
+//! therefore tries to linearize the pending operations, in order of their completion times. The
+//! search backtracks when no candidate remains.
 //!
 //! A *configuration* consists of the register's state and the set of pending operations that are
 //! already linearized. The search visits no configuration twice. If no path reaches the end of the
 //! history, the history is not linearizable. The cost is linear in the length of the history if
-//! operations complete in roughly their linearization order. In the worst case, it is proportional
-//! to the number of configurations.
+//! operations complete in roughly their linearization order. In the worst case, the cost is
+//! proportional to the number of configurations.
 //!
 //! Each value is written only once. The search therefore prunes configurations that overwrite a
 //! value before all of its observers are linearized.
 //!
 //! An indeterminate operation may take effect at any time after its invocation, or never. Keeping
-//! such operations pending forever would multiply the configurations. Three rules avoid that:
+//! these operations pending forever would multiply the number of configurations. Three rules keep
+//! the number small:
 //!
 //! - Values are unique, so observing a value proves that its write took effect.
-//! - A write whose value was never observed explains nothing, and is normally dropped.
-//! - Indeterminate deletes are interchangeable, so the search only counts how many it has used. It
-//!   revisits a configuration only if it has used fewer of them.
+//! - A write whose value was never observed is dropped, unless it may be needed to explain a failed
+//!   swap.
+//! - Indeterminate deletes are interchangeable, so the search only counts how many it has used. The
+//!   search revisits a configuration only if the new path uses fewer of these deletes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +32,8 @@ use super::{Action, Content, Seen};
 /// The search gives up after visiting this many configurations, plus one per completion.
 const CONFIGURATIONS_MAX: usize = 2_000_000;
 
-/// An operation to linearize before time `end`. An `end` of `u64::MAX` means that it may never take
-/// effect.
+/// An operation that must be linearized before time `end`. If `end` is `u64::MAX`, the operation is
+/// indeterminate and may never take effect.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
     pub(super) action: Action,
@@ -59,14 +61,14 @@ impl Configuration {
     }
 }
 
-/// A completion event, by which its operation must be linearized.
+/// The completion of an operation. The operation must be linearized before this event.
 #[derive(Debug)]
 pub(super) struct Completion {
     pub(super) time: u64,
     /// The index of the operation that completed.
     pub(super) index: usize,
-    /// The operations pending at this time, including this one, ordered by completion time.
-    /// Indeterminate deletes are counted in `deletes` instead.
+    /// The operations that are pending at this time, including the completing operation, ordered by
+    /// completion time. Indeterminate deletes are counted in `deletes` instead.
     pending: Vec<usize>,
     /// The number of indeterminate deletes invoked so far.
     deletes: u32,
@@ -74,22 +76,22 @@ pub(super) struct Completion {
 
 /// The reason why the search found no linearization.
 pub(super) enum SearchFailure<'a> {
-    /// No linearization gets past this completion. `held` has the register states with which the
-    /// search reached it.
+    /// No linearization gets past this completion. `prior_states` lists the register states that
+    /// were possible just before the completion.
     NotLinearizable { completion: &'a Completion, held: BTreeSet<Content> },
     /// The search exceeded its configuration limit.
     LimitExceeded { configurations: usize, completion: &'a Completion },
 }
 
-/// A frame of the depth-first search: a configuration at a completion whose operation is not
-/// linearized yet.
+/// A stack frame of the depth-first search. The search has reached the completion with index
+/// `completion` in configuration `config`, and still has to linearize the completing operation.
 struct Frame {
     completion: usize,
     config: Configuration,
     /// The number of indeterminate deletes linearized so far.
     used: u32,
-    /// The next candidate to try. This is an index into the pending operations, or one past them
-    /// for an indeterminate delete.
+    /// The next candidate to try, as an index into the pending operations. The index just past the
+    /// end stands for an indeterminate delete.
     next: usize,
 }
 
@@ -102,8 +104,8 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Prepares a search. `events` has the invocations (`false`) and completions (`true`) of the
-    /// operations in time order.
+    /// Prepares a search. `events` lists all invocations and completions in time order, as
+    /// `(time, is_completion, operation)`.
     pub(super) fn new(
         operations: BTreeMap<usize, Candidate>,
         events: &[(u64, bool, usize)],
@@ -178,8 +180,9 @@ impl Search {
         }
     }
 
-    /// Advances `frame` to the next completion whose operation is not linearized yet. Read-only
-    /// operations that match the current state are linearized eagerly, which is always safe.
+    /// Advances `frame` past all completions whose operations are already linearized. Read-only
+    /// operations that match the current state are linearized eagerly. This is safe because they do
+    /// not change the state.
     fn advance(&self, frame: &mut Frame) {
         while let Some(completion) = self.completions.get(frame.completion) {
             for other in &completion.pending {
@@ -225,8 +228,8 @@ impl Search {
         Some(Frame { completion: *completion, config, used: *used + 1, next: 0 })
     }
 
-    /// Returns true if operation `by` may overwrite the register's value. A value is never written
-    /// again, so all of its other observers must already be linearized.
+    /// Returns true if operation `writer` may overwrite the register's value. Each value is written
+    /// only once, so every other operation that observed the value must already be linearized.
     fn may_overwrite(&self, config: &Configuration, by: usize, time: u64) -> bool {
         let observers = config.content.and_then(|value| self.observers.get(&value));
         observers.is_none_or(|observers| {
@@ -239,8 +242,8 @@ impl Search {
     }
 }
 
-/// Returns true if the operation's response shows that it changed nothing. This covers reads,
-/// failed swaps and deletes of an absent key.
+/// Returns true if the response shows that the operation changed nothing, as for reads, failed
+/// swaps and deletes of an absent key.
 fn is_read_only(operation: Candidate) -> bool {
     match (operation.action, operation.seen) {
         (Action::Read, _) => true,

@@ -258,8 +258,8 @@ fn checks_many_concurrent_no_ops_efficiently() {
     history.check().unwrap();
 }
 
-/// The history has 25 rounds of a put, a failed swap and two deletes. All 100 operations are
-/// invoked before the first one completes.
+/// Checks a history with 25 rounds of a put, a failed swap and two deletes. All 100 operations are
+/// invoked before any operation completes.
 #[test]
 fn checks_many_delayed_responses_efficiently() {
     let mut history = History::default();

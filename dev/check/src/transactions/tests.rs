@@ -36,12 +36,12 @@ impl Builder {
         self.last.get(&key).copied().unwrap_or(NO_WRITER)
     }
 
-    /// Makes the writes of `writer` to `keys` take effect.
+    /// Applies transaction `writer`'s writes to `keys`.
     fn apply(&mut self, writer: Writer, keys: &[Key]) {
         self.last.extend(keys.iter().map(|key| (*key, writer)));
     }
 
-    /// Runs a transaction that overwrites `keys` and whose commit is acknowledged.
+    /// Runs a transaction that overwrites `keys`, and acknowledges its commit.
     fn commit(&mut self, keys: &[Key]) -> Writer {
         let writer = self.send(keys);
         self.apply(writer, keys);
