@@ -1,7 +1,7 @@
 //! The RPC layer shared by the store and scheduler servers.
 //!
-//! A request is accepted by [`net`]. [`auth`] then checks that the caller has the role that
-//! [`methods`] declares for the RPC, and [`admission`] reserves memory for it. Handlers use
+//! [`net`] accepts a request. [`auth`] then checks that the caller has the role that [`methods`]
+//! declares for the RPC, and [`admission`] reserves memory for the request. Handlers use
 //! [`convert`] to translate protobuf messages.
 #![forbid(unsafe_code)]
 
@@ -15,5 +15,5 @@ pub mod net;
 pub mod process;
 pub mod timer;
 
-/// The TiKV version that this server is API-compatible with and reports to clients.
+/// The TiKV version that this server reports to clients. The server implements that version's API.
 pub const TIKV_VERSION: &str = "8.5.0";

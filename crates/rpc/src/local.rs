@@ -25,7 +25,7 @@ pub struct LocalScheduler {
     pub cluster_id: ClusterId,
     /// The request header to use when calling the member.
     pub header: Option<pdpb::RequestHeader>,
-    /// A handle to the member's state, used to check whether it is the leader.
+    /// A handle to the member's state, used to check whether the member is the scheduler leader.
     pub scheduler: SchedulerHandle,
     /// The TLS configuration for connecting to other nodes.
     pub security: Security,

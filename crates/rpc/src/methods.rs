@@ -1,10 +1,11 @@
-//! The table of RPCs and the role that each requires. It drives authorization, and the table in
+//! The table of RPCs and their required roles. Authorization uses this table, and the role table in
 //! docs/reference/authorization.md is generated from it.
 //!
-//! A reader that encounters the lock of a finished transaction must resolve it, so the `read` role
-//! may resolve locks. The store verifies the transaction status that such a caller claims
-//! (`kv/txn/guard.rs`). An unlisted gRPC method requires the `peer` role, and an unlisted HTTP
-//! method requires `admin`.
+//! The `read` role may resolve locks, because a reader that encounters the lock of a finished
+//! transaction cannot proceed until the lock is resolved. The store does not trust a read-only
+//! caller about the transaction's status, and verifies the status itself (`kv/txn/guard.rs`).
+//!
+//! An unlisted gRPC method requires the `peer` role, and an unlisted HTTP method requires `admin`.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -22,9 +23,9 @@ pub(crate) const HTTP: &str = "HTTP";
 /// ROLE METHOD [as "WIRE NAME"]: HANDLER(REQUEST) -> RESPONSE [, batch COMMAND];
 /// ```
 ///
-/// `METHOD` is the label in metrics, and the name on the wire unless the row gives another.
-/// `HANDLER` is a method of the store's `KvService`. `COMMAND` is the RPC's variant in
-/// BatchCommands.
+/// `METHOD` is the method's label in metrics. It is also the gRPC method name, unless the row
+/// specifies a `WIRE NAME`. `HANDLER` is a method of the store's `KvService`. `COMMAND` is the
+/// RPC's variant in BatchCommands.
 #[macro_export]
 macro_rules! kv_methods {
     ($callback:ident) => {
@@ -85,11 +86,11 @@ macro_rules! declare {
 
         /// Returns the role that a BatchCommands command requires, or `None` if it requires no
         /// role.
-        pub(crate) fn needed_by_command(command: &Command) -> Option<Role> {
+        pub(crate) fn role_for_command(command: &Command) -> Option<Role> {
             match command {
                 $($(Command::$command(_) => Some($role),)?)*
-                // These unsupported commands are rejected individually, so the rest of the batch
-                // still runs.
+                // This version does not support these commands. A caller that has the role gets an
+                // error for the command alone, and the rest of its batch still runs.
                 Command::BufferBatchGet(_) | Command::BroadcastTxnStatus(_) => Some(Read),
                 Command::Flush(_) | Command::Import(_) => Some(Write),
                 Command::Gc(_) | Command::PrepareFlashbackToVersion(_) | Command::FlashbackToVersion(_) => Some(Admin),
@@ -101,7 +102,8 @@ macro_rules! declare {
 
 kv_methods!(declare);
 
-/// All other RPCs, as tuples of a service, a role and the methods that require that role.
+/// The RPCs that are not in `KV_METHODS`. Each tuple holds a service, a role and the
+/// space-separated methods that require the role.
 const OTHER_METHODS: &[(&str, Role, &str)] = &[
     ("tikvpb.Tikv", Read, "BatchCommands GetStoreSafeTS GetHealthFeedback"),
     ("tikvpb.Tikv", Admin, "KvGC"),
@@ -157,7 +159,7 @@ const OTHER_METHODS: &[(&str, Role, &str)] = &[
     (HTTP, Admin, "POST PUT DELETE"),
 ];
 
-/// Service aliases, as pairs of the alias and the service that it refers to.
+/// Service aliases, as (alias, target service) pairs.
 const ALIASES: &[(&str, &str)] = &[("schedulerpb.Scheduler", "pdpb.PD")];
 
 /// Returns every method as a (service, name) pair, along with its required role.
@@ -250,7 +252,7 @@ mod tests {
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/authorization.md");
         let text = fs::read_to_string(&manual).unwrap();
         let (begin, end) = ("| service | role | methods |\n|---|---|---|\n", "\n\n");
-        let at = text.find(begin).expect("SECURITY.md should contain the role table") + begin.len();
+        let at = text.find(begin).expect("authorization.md should contain the role table") + begin.len();
         let length = text[at..].find(end).expect("a blank line should follow the role table") + 1;
         if std::env::var_os("UPDATE_DOCS").is_some() {
             fs::write(&manual, format!("{}{}{}", &text[..at], rows(), &text[at + length..]))

@@ -34,9 +34,8 @@ pub struct Process {
     pub stopped: watch::Sender<Option<StopCause>>,
     /// The thread pool for connections that carry large requests.
     pub large_request_pool: LargeRequestPool,
-    /// The memory quota for responses. All stores in the process share it, because a per-store
-    /// share could be too small for responses that a single store with the same total memory can
-    /// serve.
+    /// The memory quota for responses, shared by all stores in the process. If the quota were
+    /// divided among the stores, each share could be too small for a large response.
     pub response_quota: MemoryQuota,
     /// Whether the `storage.api` value was set explicitly or is only a default.
     pub api_source: ApiModeSource,

@@ -2,9 +2,10 @@
 //!
 //! All requests on a connection run in that connection's task, and all connection tasks share a few
 //! threads. Decoding, processing or encoding a message of several MiB takes as long as a thousand
-//! gets, and would stall the other connections on the thread. A task that is about to do such work
-//! calls [`runtime::offload::enter_heavy`], which migrates the whole connection to this pool. The
-//! connection migrates back once it has had no large requests for a while.
+//! point gets, and would stall the other connections on the thread. Before it handles a large
+//! message, a task therefore calls [`runtime::offload::enter_heavy`] to migrate the whole
+//! connection to this pool. The connection migrates back after a cooldown period without large
+//! requests.
 
 use std::{
     fmt,
@@ -69,7 +70,8 @@ impl LargeRequestPool {
                 .spawn_on(RunOnPool::new(Pool::LargeRequest, migrating, self.0.cooldown), &threads);
             match tasks.join_next().await {
                 Some(Ok(Some(returned))) => connection = returned,
-                // The connection closed or panicked. The panic hook has already reported a panic.
+                // The connection has closed or panicked. A panic needs no handling here, because
+                // the panic hook has already reported it.
                 _ => return,
             }
         }
@@ -119,7 +121,8 @@ impl Threads {
 }
 
 impl Drop for Threads {
-    /// Shuts down without joining the threads, since this may run on one of them.
+    /// Shuts the pool down without joining its threads, because `drop` may be running on a pool
+    /// thread.
     fn drop(&mut self) {
         let previous = std::mem::replace(&mut *self.state(), State::Stopped);
         if let State::Running(threads) = previous {
@@ -134,8 +137,8 @@ impl fmt::Debug for LargeRequestPool {
     }
 }
 
-/// A future that polls a connection for as long as it belongs on the current pool. Resolves to the
-/// connection when it should migrate, or to `None` when it has closed.
+/// A future that polls a connection until the connection must migrate to the other pool. Returns
+/// the connection if it must migrate, or `None` if it has closed.
 struct RunOnPool {
     pool: Pool,
     connection: Option<Connection>,
@@ -174,7 +177,8 @@ impl Future for RunOnPool {
             }
             _ => this.cooldown <= this.last_large_request.elapsed(),
         };
-        // The next poll, on the other pool, registers a new waker.
+        // A migrating connection loses no wakeup, because the other pool polls it and registers a
+        // new waker.
         if should_migrate { Poll::Ready(this.connection.take()) } else { Poll::Pending }
     }
 }

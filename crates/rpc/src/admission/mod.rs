@@ -1,5 +1,5 @@
-//! Admission control, which bounds the memory used by requests and responses and keeps large
-//! requests from delaying small ones.
+//! Admission control. It bounds the memory used by requests and responses, and keeps large requests
+//! from delaying small requests.
 
 pub mod large_requests;
 pub mod memory_quota;

@@ -4,13 +4,13 @@ use proto::tikvpb::BatchCommandsRequest;
 use tonic::Status;
 
 use super::{Limits, key_scope::command_is_in};
-use crate::{methods::needed_by_command, net::acceptor::Caller};
+use crate::{methods::role_for_command, net::acceptor::Caller};
 
 /// Authorizes the batches of one BatchCommands stream.
 pub struct StreamAuthorizer {
     caller: Caller,
-    /// The client's limits when the stream was opened. If they change, the client must open a new
-    /// stream.
+    /// The client's limits at the time the stream was opened. If the limits change, the client must
+    /// open a new stream.
     limits: Option<Limits>,
 }
 
@@ -20,15 +20,15 @@ impl StreamAuthorizer {
         StreamAuthorizer { limits: Limits::of(&caller), caller }
     }
 
-    /// Returns the client's limits, or `None` if it may write every key.
+    /// Returns the client's limits, or `None` if the client may write every key.
     pub fn limits(&self) -> Option<&Limits> {
         self.limits.as_ref()
     }
 
-    /// Rejects a batch unless all of its commands are allowed.
+    /// Rejects a batch unless the client may run every command in it.
     pub fn check(&self, batch: &BatchCommandsRequest) -> Result<(), Status> {
         let commands = || batch.requests.iter().filter_map(|request| request.cmd.as_ref());
-        let role = commands().filter_map(needed_by_command).max();
+        let role = commands().filter_map(role_for_command).max();
         role.map_or(Ok(()), |role| self.caller.check(role))?;
         if Limits::of(&self.caller) != self.limits {
             return Err(Status::unavailable(

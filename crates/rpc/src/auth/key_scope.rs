@@ -1,8 +1,9 @@
 //! Key scopes, which limit a caller to the keys under a prefix.
 //!
 //! Every TiKV request type implements [`InScope`] explicitly. There is no default implementation,
-//! so a new request type cannot skip the check. A request that names only a transaction is
-//! admitted, but only sees locks under the prefix (`store-server/kv/txn/mod.rs`).
+//! so a new request type cannot skip the check. A request that names a transaction but no keys
+//! passes the check. The store then applies it only to the locks under the caller's prefix
+//! (`store-server/kv/txn/mod.rs`).
 
 use std::fmt;
 
@@ -11,7 +12,8 @@ use proto::{
 };
 use types::{ApiMode, Bytes, KeyMode, key, limits::KEY_BYTES_MAX};
 
-/// The marker that follows the first byte of a primary alias.
+/// The marker that identifies a primary alias. It follows the alias's first byte (see
+/// [`KeyScope::primary_alias`]).
 const ALIAS_MARKER: &[u8] = b"primary-of:";
 
 /// The classification of a primary key sent by a caller that is limited to a prefix.
@@ -19,9 +21,11 @@ const ALIAS_MARKER: &[u8] = b"primary-of:";
 pub enum Primary {
     /// A key under the caller's prefix.
     Inside,
-    /// An alias for the primary of the lock on the given key. The given key is under the prefix.
+    /// A primary alias. It stands for the primary of the lock on the contained key, and the
+    /// contained key is under the caller's prefix.
     Of(Bytes),
-    /// An alias that omits the locked key, because that key was too long to fit.
+    /// A primary alias that omits the locked key, because the alias would have exceeded the maximum
+    /// key size.
     Unnamed,
     /// A key outside the prefix that is not a valid alias.
     Outside,
@@ -31,8 +35,8 @@ pub enum Primary {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KeyScope {
     prefix: Bytes,
-    /// The number of leading key bytes to skip before matching the prefix. In API v2 these hold the
-    /// mode byte and the keyspace ID.
+    /// The number of leading key bytes to skip before matching the prefix. In API v2, the skipped
+    /// bytes are the mode byte and the keyspace ID.
     skipped: usize,
 }
 
@@ -49,8 +53,8 @@ impl KeyScope {
         is_in_keyspace && key.get(self.skipped..).is_some_and(|key| key.starts_with(&self.prefix))
     }
 
-    /// Returns whether a key is in the scope, given in the encoding used for region boundaries.
-    /// `mode` is the key mode of an API v1 cluster.
+    /// Returns whether the key `stored` is in the scope. `stored` uses the same encoding as region
+    /// boundaries. `mode` is the key mode of an API v1 cluster.
     pub fn contains_stored(&self, stored: &[u8], mode: Option<KeyMode>) -> bool {
         let contains_encoded = || key::decode_exact(stored).is_some_and(|key| self.contains(&key));
         match mode {
@@ -61,12 +65,12 @@ impl KeyScope {
         }
     }
 
-    /// Returns the alias that replaces the primary of the lock on `key` when that primary is
-    /// outside the prefix.
+    /// Returns a placeholder for the primary of the lock on `key`. Responses use this alias to hide
+    /// a primary that is outside the caller's prefix.
     ///
     /// The alias is itself outside the prefix, so it cannot collide with any of the caller's keys.
-    /// For the same reason, a store running an older version rejects the alias instead of treating
-    /// it as a missing primary.
+    /// A store running an older version therefore rejects the alias as out of scope, and does not
+    /// mistake it for a missing primary.
     pub(super) fn primary_alias(&self, key: &[u8]) -> Bytes {
         let (keyspace, name) = key.split_at(self.skipped.min(key.len()));
         let fits = key.len() + 1 + ALIAS_MARKER.len() <= KEY_BYTES_MAX;
@@ -137,9 +141,9 @@ pub trait InScope {
 }
 
 macro_rules! requests {
-    ($($($request:ident)::+: |$this:ident, $space:ident| $is_in:expr;)*) => {$(
+    ($($($request:ident)::+: |$this:ident, $scope:ident| $is_in:expr;)*) => {$(
         impl InScope for $($request)::+ {
-            fn is_in(&self, $space: &KeyScope) -> bool {
+            fn is_in(&self, $scope: &KeyScope) -> bool {
                 let $this = self;
                 $is_in
             }
@@ -148,72 +152,72 @@ macro_rules! requests {
 }
 
 requests! {
-    kvrpcpb::RawGetRequest: |r, space| space.contains(&r.key);
-    kvrpcpb::RawBatchGetRequest: |r, space| space.contains_all(&r.keys);
-    kvrpcpb::RawPutRequest: |r, space| space.contains(&r.key);
-    kvrpcpb::RawBatchPutRequest: |r, space| space.contains_all(r.pairs.iter().map(|pair| &pair.key));
-    kvrpcpb::RawDeleteRequest: |r, space| space.contains(&r.key);
-    kvrpcpb::RawBatchDeleteRequest: |r, space| space.contains_all(&r.keys);
-    kvrpcpb::RawDeleteRangeRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
-    kvrpcpb::RawScanRequest: |r, space| space.contains_scan(&r.start_key, &r.end_key, r.reverse);
-    kvrpcpb::RawBatchScanRequest: |r, space| space.contains_ranges(&r.ranges, r.reverse);
-    kvrpcpb::RawGetKeyTtlRequest: |r, space| space.contains(&r.key);
-    kvrpcpb::RawCasRequest: |r, space| space.contains(&r.key);
-    kvrpcpb::RawChecksumRequest: |r, space| space.contains_ranges(&r.ranges, false);
-    kvrpcpb::RawCoprocessorRequest: |r, space| space.contains_ranges(&r.ranges, false);
-    kvrpcpb::UnsafeDestroyRangeRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
-    kvrpcpb::GetRequest: |r, space| space.contains(&r.key);
-    kvrpcpb::ScanRequest: |r, space| space.contains_scan(&r.start_key, &r.end_key, r.reverse);
-    kvrpcpb::BatchGetRequest: |r, space| space.contains_all(&r.keys);
-    kvrpcpb::PrewriteRequest: |r, space| {
+    kvrpcpb::RawGetRequest: |r, scope| scope.contains(&r.key);
+    kvrpcpb::RawBatchGetRequest: |r, scope| scope.contains_all(&r.keys);
+    kvrpcpb::RawPutRequest: |r, scope| scope.contains(&r.key);
+    kvrpcpb::RawBatchPutRequest: |r, scope| scope.contains_all(r.pairs.iter().map(|pair| &pair.key));
+    kvrpcpb::RawDeleteRequest: |r, scope| scope.contains(&r.key);
+    kvrpcpb::RawBatchDeleteRequest: |r, scope| scope.contains_all(&r.keys);
+    kvrpcpb::RawDeleteRangeRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
+    kvrpcpb::RawScanRequest: |r, scope| scope.contains_scan(&r.start_key, &r.end_key, r.reverse);
+    kvrpcpb::RawBatchScanRequest: |r, scope| scope.contains_ranges(&r.ranges, r.reverse);
+    kvrpcpb::RawGetKeyTtlRequest: |r, scope| scope.contains(&r.key);
+    kvrpcpb::RawCasRequest: |r, scope| scope.contains(&r.key);
+    kvrpcpb::RawChecksumRequest: |r, scope| scope.contains_ranges(&r.ranges, false);
+    kvrpcpb::RawCoprocessorRequest: |r, scope| scope.contains_ranges(&r.ranges, false);
+    kvrpcpb::UnsafeDestroyRangeRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
+    kvrpcpb::GetRequest: |r, scope| scope.contains(&r.key);
+    kvrpcpb::ScanRequest: |r, scope| scope.contains_scan(&r.start_key, &r.end_key, r.reverse);
+    kvrpcpb::BatchGetRequest: |r, scope| scope.contains_all(&r.keys);
+    kvrpcpb::PrewriteRequest: |r, scope| {
         let keys = r.mutations.iter().map(|mutation| &mutation.key);
-        space.contains_all(keys.chain(&r.secondaries)) && space.contains(&r.primary_lock)
+        scope.contains_all(keys.chain(&r.secondaries)) && scope.contains(&r.primary_lock)
     };
-    kvrpcpb::CommitRequest: |r, space| space.contains_all(&r.keys);
-    kvrpcpb::CleanupRequest: |r, space| space.primary(&r.key) != Primary::Outside;
-    kvrpcpb::BatchRollbackRequest: |r, space| space.contains_all(&r.keys);
-    kvrpcpb::ScanLockRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
-    kvrpcpb::ResolveLockRequest: |r, space| space.contains_all(&r.keys);
-    // The store checks that the transaction has a lock under the prefix
-    // (`store-server/kv/txn/guard.rs`).
-    kvrpcpb::CheckTxnStatusRequest: |_r, _space| true;
-    kvrpcpb::TxnHeartBeatRequest: |r, space| space.contains(&r.primary_lock);
-    kvrpcpb::CheckSecondaryLocksRequest: |r, space| space.contains_all(&r.keys);
-    kvrpcpb::PessimisticLockRequest: |r, space| {
+    kvrpcpb::CommitRequest: |r, scope| scope.contains_all(&r.keys);
+    kvrpcpb::CleanupRequest: |r, scope| scope.primary(&r.key) != Primary::Outside;
+    kvrpcpb::BatchRollbackRequest: |r, scope| scope.contains_all(&r.keys);
+    kvrpcpb::ScanLockRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
+    kvrpcpb::ResolveLockRequest: |r, scope| scope.contains_all(&r.keys);
+    // The primary may be outside the prefix. The store instead checks that the transaction has a
+    // lock under the prefix (`store-server/kv/txn/guard.rs`).
+    kvrpcpb::CheckTxnStatusRequest: |_r, _scope| true;
+    kvrpcpb::TxnHeartBeatRequest: |r, scope| scope.contains(&r.primary_lock);
+    kvrpcpb::CheckSecondaryLocksRequest: |r, scope| scope.contains_all(&r.keys);
+    kvrpcpb::PessimisticLockRequest: |r, scope| {
         let keys = r.mutations.iter().map(|mutation| &mutation.key);
-        space.contains_all(keys) && space.contains(&r.primary_lock)
+        scope.contains_all(keys) && scope.contains(&r.primary_lock)
     };
-    kvrpcpb::PessimisticRollbackRequest: |r, space| space.contains_all(&r.keys);
-    kvrpcpb::FlushRequest: |r, space| {
-        space.contains_all(r.mutations.iter().map(|mutation| &mutation.key)) && space.contains(&r.primary_key)
+    kvrpcpb::PessimisticRollbackRequest: |r, scope| scope.contains_all(&r.keys);
+    kvrpcpb::FlushRequest: |r, scope| {
+        scope.contains_all(r.mutations.iter().map(|mutation| &mutation.key)) && scope.contains(&r.primary_key)
     };
-    kvrpcpb::BufferBatchGetRequest: |r, space| space.contains_all(&r.keys);
-    kvrpcpb::DeleteRangeRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
-    kvrpcpb::SplitRegionRequest: |r, space| {
-        space.contains_all(&r.split_keys) && (r.split_key.is_empty() || space.contains(&r.split_key))
+    kvrpcpb::BufferBatchGetRequest: |r, scope| scope.contains_all(&r.keys);
+    kvrpcpb::DeleteRangeRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
+    kvrpcpb::SplitRegionRequest: |r, scope| {
+        scope.contains_all(&r.split_keys) && (r.split_key.is_empty() || scope.contains(&r.split_key))
     };
-    kvrpcpb::MvccGetByKeyRequest: |r, space| space.contains(&r.key);
-    internal::RawExportRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
-    internal::WrittenRequest: |r, space| space.contains_range(&r.start_key, &r.end_key);
-    // These can return keys that the request does not name.
-    kvrpcpb::MvccGetByStartTsRequest: |_r, _space| false;
-    kvrpcpb::PhysicalScanLockRequest: |_r, _space| false;
-    coprocessor::Request: |r, space| {
-        // Only SQL databases use these other key fields, and their tables are never under a user
-        // prefix.
+    kvrpcpb::MvccGetByKeyRequest: |r, scope| scope.contains(&r.key);
+    internal::RawExportRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
+    internal::WrittenRequest: |r, scope| scope.contains_range(&r.start_key, &r.end_key);
+    // These requests can return keys from anywhere in the key space.
+    kvrpcpb::MvccGetByStartTsRequest: |_r, _scope| false;
+    kvrpcpb::PhysicalScanLockRequest: |_r, _scope| false;
+    coprocessor::Request: |r, scope| {
+        // Only SQL databases use these additional key fields, and SQL tables are never under a
+        // caller's prefix.
         let has_others = !r.tasks.is_empty() || !r.versioned_ranges.is_empty() || !r.table_shard_infos.is_empty();
-        !has_others && r.ranges.iter().all(|range| space.contains_range(&range.start, &range.end))
+        !has_others && r.ranges.iter().all(|range| scope.contains_range(&range.start, &range.end))
     };
 }
 
 macro_rules! commands {
     ($($role:ident $method:ident $(as $wire:literal)?: $handler:ident($request:ident) -> $response:ident $(, batch $command:ident)?;)*) => {
         /// Returns whether a BatchCommands command only accesses keys in the scope.
-        pub(crate) fn command_is_in(command: &Command, space: &KeyScope) -> bool {
+        pub(crate) fn command_is_in(command: &Command, scope: &KeyScope) -> bool {
             match command {
-                $($(Command::$command(request) => request.is_in(space),)?)*
-                Command::Flush(request) => request.is_in(space),
-                Command::BufferBatchGet(request) => request.is_in(space),
+                $($(Command::$command(request) => request.is_in(scope),)?)*
+                Command::Flush(request) => request.is_in(scope),
+                Command::BufferBatchGet(request) => request.is_in(scope),
                 // These commands carry no keys.
                 Command::Empty(_) | Command::GetHealthFeedback(_) | Command::BroadcastTxnStatus(_) => true,
                 Command::Import(_) | Command::Gc(_) | Command::PrepareFlashbackToVersion(_) | Command::FlashbackToVersion(_) => false,
@@ -257,7 +261,8 @@ mod tests {
                 && !scope.contains(b"a")
                 && !scope.contains(b"b/a/")
         );
-        // The prefix 0xff has no end key, but an unbounded range is still rejected.
+        // The prefix 0xff has no upper bound. A range with an empty end key is rejected
+        // nevertheless.
         let last = KeyScope::new(Bytes::from_static(&[0xff]), ApiMode::V1);
         assert!(last.contains_range(&[0xff], &[0xff, 1]) && !last.contains_range(&[0xff], &[]));
     }
@@ -271,7 +276,7 @@ mod tests {
         assert!(scope.contains_range(b"x\0\0\x01a/", b"x\0\0\x01a0"));
         assert!(
             !scope.contains_range(b"x\0\0\x01a/", b"x\0\0\x02a0"),
-            "the range covers all keys after a/ in keyspace 1"
+            "the range should be rejected, because it covers all keys after a/ in keyspace 1"
         );
     }
 

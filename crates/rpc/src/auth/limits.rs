@@ -1,4 +1,5 @@
-//! The restrictions on a caller that a service must apply beyond the role check of `methods.rs`.
+//! The restrictions that services enforce on a caller, in addition to the role check in
+//! `methods.rs`.
 
 use tonic::Request;
 use types::Code;
@@ -15,7 +16,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns the caller's current limits, or `None` if it may write every key.
+    /// Returns the caller's current limits, or `None` if the caller may write every key.
     pub fn of(caller: &Caller) -> Option<Limits> {
         let (scope, may_write) = (caller.scope(), caller.has_role(Role::Write));
         (scope.is_some() || !may_write).then(|| Limits { caller: caller.clone(), scope, may_write })
@@ -26,12 +27,13 @@ impl Limits {
         Limits::of(request.extensions().get::<Caller>()?)
     }
 
-    /// Returns the caller's key scope, if it has one.
+    /// Returns the caller's key scope, or `None` if the caller is not limited to a prefix.
     pub fn scope(&self) -> Option<&KeyScope> {
         self.scope.as_ref()
     }
 
-    /// Returns the caller's key scope, if it has one and may write to it.
+    /// Returns the caller's key scope, or `None` if the caller is read-only or is not limited to a
+    /// prefix.
     pub fn writable_scope(&self) -> Option<&KeyScope> {
         self.scope.as_ref().filter(|_| self.may_write)
     }

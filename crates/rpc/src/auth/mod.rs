@@ -1,9 +1,9 @@
-//! Role-based authorization. Each certificate common name has a role, and each request requires one
-//! (`methods.rs`).
+//! Role-based authorization. The roles file assigns a role to each certificate common name, and
+//! `methods.rs` lists the role that each RPC requires.
 //!
 //! Without a roles file, every certificate signed by the CA has full access, as in TiKV. With a
-//! roles file, a name that is not listed has no access. The file is reloaded when it changes. The
-//! new roles also apply to open connections, so a revocation takes effect immediately.
+//! roles file, a common name that is not listed has no access. The file is reloaded when it
+//! changes. The new roles also apply to open connections, so a revocation takes effect immediately.
 
 mod batch;
 mod key_scope;
@@ -52,7 +52,7 @@ impl Role {
     }
 }
 
-/// The access granted to a name: a role and an optional key prefix, such as `write` or
+/// The access granted to a common name: a role and an optional key prefix, such as `write` or
 /// `write orders/`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
@@ -114,8 +114,8 @@ impl Authorizer {
         Ok(Authorizer { names, api: api.into() })
     }
 
-    /// Sets the cluster's API mode, which a node without `storage.api` learns only after it has
-    /// started.
+    /// Sets the cluster's API mode. A node that has no `storage.api` setting learns the mode from
+    /// the scheduler, after the roles have been loaded.
     pub fn set_api(&self, api: ApiMode) {
         *self.api.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = api;
     }
@@ -124,23 +124,24 @@ impl Authorizer {
         *self.api.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Returns the key scope that `name` is limited to, or `None` if it has no key prefix.
+    /// Returns the key scope that the common name `name` is limited to, or `None` if its grant has
+    /// no key prefix.
     pub(crate) fn key_scope(&self, name: &str) -> Option<KeyScope> {
         let prefix = self.names.current().get(name)?.prefix.clone();
         (!prefix.is_empty()).then(|| KeyScope::new(prefix, self.api()))
     }
 
-    /// Returns whether `name` has `role` or a higher one.
+    /// Returns whether the common name `name` has `role` or a higher role.
     pub(crate) fn has_role(&self, name: Option<&str>, role: Role) -> bool {
         let names = self.names.current();
         name.and_then(|name| names.get(name)).is_some_and(|grant| role <= grant.role)
     }
 
-    /// Checks that `name` has `role` or a higher one.
+    /// Checks that the common name `name` has `role` or a higher role.
     ///
     /// # Errors
     ///
-    /// Returns a message for the client if the name is missing or lacks the role.
+    /// Returns a message for the client if `name` is `None` or lacks the role.
     pub(crate) fn check(&self, name: Option<&str>, role: Role) -> Result<(), String> {
         let code = Code::RoleMissing;
         let Some(name) = name else {
@@ -152,7 +153,7 @@ impl Authorizer {
         match self.names.current().get(name) {
             Some(grant) if role <= grant.role => Ok(()),
             grant => Err(format!(
-                "permission denied: role {} is required, but {name} has {} [{code}]",
+                "permission denied: role {} is required, but the role of {name} is {} [{code}]",
                 role.name(),
                 grant.map_or("none", |grant| grant.role.name())
             )),
@@ -160,8 +161,9 @@ impl Authorizer {
     }
 }
 
-/// Returns the role that a request requires. The path is first looked up as a gRPC method. An
-/// unknown gRPC method requires `peer`, and any other request is classified by its HTTP method.
+/// Returns the role that a request requires. If the path names a known gRPC method, that method
+/// determines the role. Any other gRPC request requires `peer`. For a plain HTTP request, the HTTP
+/// method determines the role.
 pub(crate) fn required_by_request(method: &Method, path: &str, is_grpc: bool) -> Role {
     let named = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     match named.and_then(|(service, method)| methods::required_role(service, method)) {
@@ -187,7 +189,7 @@ mod tests {
         assert_eq!(may("nobody"), [false; 4]);
         assert_eq!(
             roles.check(Some("app"), Role::Admin).unwrap_err(),
-            "permission denied: role admin is required, but app has write [TK2013]"
+            "permission denied: role admin is required, but the role of app is write [TK2013]"
         );
         assert!(roles.check(None, Role::Read).is_err());
 

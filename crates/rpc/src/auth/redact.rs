@@ -1,15 +1,16 @@
 //! Removes keys outside a caller's prefix from responses.
 //!
-//! A lock on one of the caller's keys names its primary and, with async commit, its secondaries. A
-//! deadlock error names the keys that other transactions wait for. Every response type implements
-//! [`Redact`] explicitly, so a new one cannot be forgotten.
+//! A response can reveal keys that the request did not name. For example, a lock contains its
+//! transaction's primary key and, with async commit, the secondary keys. A deadlock error lists the
+//! keys that other transactions are waiting for. Every response type implements [`Redact`]
+//! explicitly, so a new response type cannot skip redaction.
 
 use proto::{coprocessor, kvrpcpb};
 use types::Bytes;
 
 use super::KeyScope;
 
-/// A response, or part of one, that may contain keys which the request did not name.
+/// A response, or a part of a response, that may contain keys that the request did not name.
 pub trait Redact {
     /// Removes the keys outside `scope`.
     fn redact(&mut self, scope: &KeyScope);
@@ -37,12 +38,14 @@ impl<T: Redact> Redact for Box<T> {
 
 impl Redact for kvrpcpb::LockInfo {
     fn redact(&mut self, scope: &KeyScope) {
-        // A status response echoes the key from its request, which may already be an alias.
+        // A CheckTxnStatus response repeats the requested primary in both fields. That primary may
+        // already be an alias, so leave it unchanged.
         if !scope.contains(&self.primary_lock) && self.primary_lock != self.key {
             self.primary_lock = scope.primary_alias(&self.key);
         }
         if !scope.contains_all(&self.secondaries) {
-            // A client would infer the wrong transaction status from a partial list of secondaries.
+            // Remove all secondaries, because a client would infer the wrong transaction status
+            // from a partial list.
             (self.use_async_commit, self.secondaries) = (false, Vec::new());
         }
     }
@@ -72,8 +75,8 @@ impl Redact for kvrpcpb::Deadlock {
 macro_rules! redact_fields {
     ($($($message:ident)::+ { $($field:ident),* })*) => {$(
         impl Redact for $($message)::+ {
-            fn redact(&mut self, _space: &KeyScope) {
-                $(self.$field.redact(_space);)*
+            fn redact(&mut self, _scope: &KeyScope) {
+                $(self.$field.redact(_scope);)*
             }
         }
     )*};
@@ -100,7 +103,8 @@ redact_fields! {
     kvrpcpb::PessimisticRollbackResponse { errors }
     kvrpcpb::MvccGetByKeyResponse { info }
     coprocessor::Response { locked }
-    // A caller that is limited to a prefix cannot send the requests for these two responses.
+    // These two responses need no redaction, because a prefix-limited caller cannot send their
+    // requests.
     kvrpcpb::MvccGetByStartTsResponse {}
     kvrpcpb::PhysicalScanLockResponse {}
     // These responses contain no locks.

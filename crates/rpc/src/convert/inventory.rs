@@ -1,15 +1,16 @@
-//! Converts store inventories to and from protobuf. An inventory is streamed as a head followed by
-//! chunks of replicas.
+//! Converts store inventories to and from protobuf. An inventory lists the replicas on a store, for
+//! use in recovery. It is streamed as a header message followed by chunks of replicas.
 
 use proto::internal;
 use types::{ApiMode, ClusterId, Inventory, LogPoint, PeerId, Replica, ReplicaContents, StoreId};
 
 use crate::convert;
 
-/// The number of replicas per stream message. Each replica has two keys of at most a few KiB.
+/// The number of replicas per stream message. Messages stay small, because a replica's only large
+/// fields are its start and end keys, of at most a few KiB each.
 const REPLICAS_PER_PART: usize = 256;
 
-/// Splits an inventory into stream messages. The first message carries the head, which includes the
+/// Splits an inventory into stream messages. The first message carries the header, including the
 /// `store` metadata.
 pub fn to_parts(
     inventory: &Inventory,
@@ -29,8 +30,8 @@ pub fn to_parts(
     std::iter::once(first).chain(parts).collect()
 }
 
-/// Decodes the head of an inventory, with an empty replica list. Returns `None` if the API mode is
-/// unknown or the store metadata is missing.
+/// Decodes an inventory header into an inventory with an empty replica list. Returns `None` if the
+/// API mode is unknown or the store metadata is missing.
 pub fn from_head(head: &internal::InventoryHead) -> Option<Inventory> {
     let api_mode: ApiMode = convert::api_mode(head.api_mode)?;
     Some(Inventory {
@@ -58,8 +59,8 @@ fn replica_to_proto(replica: &Replica) -> internal::Replica {
     }
 }
 
-/// Decodes a replica. An unknown data state is treated as partial data, so that recovery does not
-/// rely on it.
+/// Decodes a replica. An unknown `holds` value is treated as partial data, so that recovery does
+/// not rely on the replica.
 pub fn replica(replica: internal::Replica) -> Replica {
     let point = |point: Option<internal::LogPoint>| {
         let internal::LogPoint { term, index } = point.unwrap_or_default();

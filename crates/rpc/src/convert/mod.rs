@@ -1,6 +1,6 @@
-//! Conversions between protobuf messages and internal types. This module has the conversions that
-//! only servers need, and re-exports the shared ones from the `client` crate. The crates below this
-//! one never see protobuf messages.
+//! Conversions between protobuf messages and internal types. This module defines the conversions
+//! that only servers need, and re-exports the other conversions from the `client` crate. Lower
+//! layers, such as `storage` and `raftstore`, never see protobuf messages.
 
 pub mod inventory;
 pub mod raft_message;
@@ -18,8 +18,8 @@ pub use client::wire::{
     peer_to_proto, region, region_to_proto,
 };
 
-/// Decodes a request context. A missing context yields the default, which names no region and is
-/// rejected by the store.
+/// Decodes a request context. A missing context decodes to the default context. The store rejects
+/// the default context, because it names no region.
 pub fn context(context: Option<&kvrpcpb::Context>) -> RequestContext {
     let Some(context) = context else { return RequestContext::default() };
     RequestContext {
@@ -28,8 +28,8 @@ pub fn context(context: Option<&kvrpcpb::Context>) -> RequestContext {
         epoch: context.region_epoch.as_ref().map(epoch),
         peer_id: PeerId(context.peer.as_ref().map_or(0, |peer| peer.id)),
         store_id: StoreId(context.peer.as_ref().map_or(0, |peer| peer.store_id)),
-        // Treat an unknown version as V2: it comes from a newer client, whose keys have a keyspace
-        // prefix.
+        // Treat an unknown API version as V2. Only a newer client can send an unknown version, and
+        // such a client prefixes its keys with a keyspace.
         api_version: match kvrpcpb::ApiVersion::try_from(context.api_version) {
             Ok(kvrpcpb::ApiVersion::V1) => ApiVersion::V1,
             Ok(kvrpcpb::ApiVersion::V1ttl) => ApiVersion::V1Ttl,
@@ -134,7 +134,7 @@ pub fn operator_step_to_proto(order: DispatchedStep) -> pdpb::RegionHeartbeatRes
 }
 
 /// Decodes an operator step from a region heartbeat response. Returns `None` if the response has no
-/// step, or one that this version does not support.
+/// step, or if this version does not support the step.
 pub fn operator_step(response: pdpb::RegionHeartbeatResponse) -> Option<DispatchedStep> {
     let instruction = if let Some(change) = &response.change_peer {
         Instruction::ChangePeer(peer_change(change)?)
@@ -193,8 +193,8 @@ pub fn store_from_proto(store: metapb::Store) -> Store {
     }
 }
 
-/// Formats `message` with its error code and remedy. Also appends TiKV's name for the error, if
-/// there is one, because clients match on it.
+/// Formats `message` with its error code and remedy. If TiKV has a name for the error, the name is
+/// appended, because clients match on it.
 pub fn with_remedy(message: &str, code: Code) -> String {
     let entry = code.entry();
     let text = format!("{message} [{code}]; try: {}", entry.remedy);

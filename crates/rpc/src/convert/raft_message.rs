@@ -18,14 +18,15 @@ pub enum WireError {
     /// The bytes are not a valid protobuf message.
     #[error(transparent)]
     Decode(#[from] prost::DecodeError),
-    /// A field is missing or has a value that this version never sends. The string names the field.
+    /// A field is missing, or has a value that this version never sends. The string describes the
+    /// invalid field.
     #[error("invalid {0}")]
     Invalid(&'static str),
 }
 
 type Result<T> = std::result::Result<T, WireError>;
 
-/// Encodes a Raft message. `range` is the key range of its region.
+/// Encodes a Raft message. `range` is the key range of the message's region.
 pub fn raft_to_wire(message: Message, range: KeyRange) -> wire::RaftMessage {
     use raft_message::Body;
 
@@ -141,7 +142,8 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry> {
         Ok(wire::EntryKind::ConfChange) => EntryKind::ConfChange,
         Err(_) => return Err(WireError::Invalid("Raft entry kind")),
     };
-    // Reject an oversized entry here. The Raft log would fail to append it, which stops the store.
+    // Reject an oversized entry here. Appending it to the Raft log would fail, and a failed append
+    // stops the store.
     if limits::ENTRY_BYTES_MAX < entry.data.len() {
         return Err(WireError::Invalid("Raft entry length"));
     }

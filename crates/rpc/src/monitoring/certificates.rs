@@ -1,5 +1,5 @@
-//! Monitors a node's TLS certificates. Logs warnings about expiry and defects, and exports the
-//! expiry times as a metric.
+//! Monitors a node's TLS certificates. Logs warnings about certificates that are expiring or
+//! misconfigured, and exports the expiry times as a metric.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -9,10 +9,11 @@ use tls::{Certificate, Report, Security, Urgency};
 
 use super::metrics::gauges;
 
-/// How often to check the certificate files for changes and the certificates for expiry.
+/// How often to check whether the certificate files have changed or a certificate is about to
+/// expire.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often to repeat regular and urgent warnings, respectively.
+/// How often to repeat a warning. Urgent warnings use the shorter interval.
 const REPEAT: Duration = Duration::from_secs(24 * 3600);
 const REPEAT_URGENT: Duration = Duration::from_secs(3600);
 

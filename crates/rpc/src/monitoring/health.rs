@@ -21,7 +21,8 @@ use crate::net::{
 /// Reports `SERVING` until the process starts draining.
 #[derive(Clone, Debug)]
 pub struct HealthService {
-    /// The services on this port. A check for the empty service name covers all of them.
+    /// The names of the services on this port. A health check with an empty service name applies to
+    /// the whole server.
     services: &'static [&'static str],
     phase: watch::Receiver<Phase>,
 }
@@ -61,7 +62,8 @@ impl Health for HealthService {
         Ok(response)
     }
 
-    /// Streams the current status, sends it again when the process starts draining, and then ends.
+    /// Sends the current status. When the process starts draining, sends the new status and ends
+    /// the stream.
     async fn watch(
         &self,
         _: Request<HealthCheckRequest>,

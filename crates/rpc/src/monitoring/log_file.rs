@@ -1,5 +1,5 @@
-//! A log file with size-based rotation. It can also be reopened on request, after an external tool
-//! such as logrotate has renamed it.
+//! A log file with size-based rotation. The file can also be reopened on request, after an external
+//! tool such as logrotate has renamed it.
 //!
 //! All I/O runs on the logging thread. If rotating or reopening fails, logging continues in the
 //! current file, because a logging failure must never stop the process.
@@ -56,7 +56,7 @@ impl LogFile {
 
     /// Renames the file to a timestamped backup, starts a new file and deletes excess backups.
     fn rotate(&mut self) -> io::Result<()> {
-        // The file may have been moved externally, in which case there is nothing to rename.
+        // Ignore `NotFound`, because an external tool may already have moved the file.
         match fs::rename(&self.path, self.backup_path()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => self.reopen_file()?,
@@ -84,7 +84,8 @@ impl LogFile {
         self.path.with_file_name(format!("{stem}-{time}{extension}"))
     }
 
-    /// Splits the file name into its stem and its extension, including the dot.
+    /// Splits the file name into its stem and its extension. The extension includes the leading
+    /// dot.
     fn stem_and_extension(&self) -> (String, String) {
         let text = |part: Option<&std::ffi::OsStr>| {
             part.unwrap_or_default().to_string_lossy().into_owned()
@@ -96,7 +97,7 @@ impl LogFile {
         (text(self.path.file_stem()), extension)
     }
 
-    /// Lists the rotated files. Sorting them by name orders them by time.
+    /// Lists the rotated files. Their names sort in chronological order.
     fn backups(&self) -> io::Result<Vec<PathBuf>> {
         let (stem, extension) = self.stem_and_extension();
         let is_time = |text: &str| {

@@ -36,8 +36,8 @@ use super::log_file::LogFile;
 
 pub use super::log_file::Reopen;
 
-/// The workspace crates, which log at the configured level. Dependencies only log at `warn` and
-/// above, since their lower levels are not useful to operators.
+/// The crates that log at the configured level. All other crates log only at `warn` and above,
+/// because their verbose logs are not useful to operators.
 const WORKSPACE_CRATES: [&str; 15] = [
     "bench",
     "chaos",
@@ -72,7 +72,8 @@ pub enum LogError {
     Installed,
 }
 
-/// Flushes queued log records when dropped. Keep it alive until the process exits.
+/// A guard that flushes the queued log records when it is dropped. Keep the guard alive until the
+/// process exits.
 #[must_use = "queued log records are lost unless the guard is dropped last"]
 #[derive(Debug)]
 pub struct LogGuard {
@@ -87,8 +88,8 @@ impl LogGuard {
     }
 }
 
-/// Installs the global subscriber. `color` allows coloured output when logging to a terminal on
-/// stderr.
+/// Installs the global subscriber. If `color` is true, output is coloured when logging to stderr
+/// and stderr is a terminal.
 ///
 /// # Errors
 ///

@@ -2,7 +2,8 @@
 //! statistics at scrape time, so there is no duplicate bookkeeping and metrics cost nothing between
 //! scrapes.
 //!
-//! A metric uses its TiKV or PD name if it has the same meaning. Other names start with `tinykv_`.
+//! A metric that has an equivalent in TiKV or PD uses the same name. All other metric names start
+//! with `tinykv_`.
 
 use std::{fmt, time::Duration};
 
@@ -112,8 +113,8 @@ pub fn histograms<'a, const N: usize>(
     for (labels, histogram) in histograms {
         let mut buckets: Vec<(f64, u64)> = (0..N)
             .filter_map(|index| {
-                // Bucket bounds are exclusive, but `le` is inclusive. For integer counts, `< bound`
-                // equals `<= bound - 1`.
+                // `Histogram` bucket bounds are exclusive, but Prometheus's `le` label is
+                // inclusive. For integer counts, `< bound` is equivalent to `<= bound - 1`.
                 let bound = Histogram::<N>::bound(index)?;
                 let below = if scale == Scale::One { bound - 1 } else { bound };
                 Some((scaled(below), histogram.buckets[index]))

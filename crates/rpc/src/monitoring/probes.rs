@@ -1,4 +1,5 @@
-//! The `/livez`, `/readyz`, `/healthz` and `/metrics` endpoints, which are the same on every port.
+//! The `/livez`, `/readyz`, `/healthz` and `/metrics` endpoints, which stores and schedulers both
+//! serve.
 //!
 //! A process is live if it responds at all, and ready if it accepts requests. `?verbose` adds one
 //! line per readiness check.

@@ -2,13 +2,13 @@
 //! reaches a service.
 //!
 //! A TLS client must present a certificate signed by the cluster's CA, or the handshake fails.
-//! Plaintext is served if no certificates are configured, or while a cluster is migrating to TLS.
-//! Otherwise, each plaintext request gets a gRPC or HTTP error that explains the problem, which is
-//! more helpful than a closed connection. If a roles file is configured, each request also requires
-//! a role (`auth/`).
+//! Plaintext is served if no certificates are configured, or while a cluster is migrating to TLS. A
+//! node that requires TLS responds to each plaintext request with a gRPC or HTTP error, because an
+//! explanation is more helpful than a closed connection. If a roles file is configured, each
+//! request also requires a role (`auth/`).
 //!
 //! A node that forwards a request names the original sender in a header. The receiving node
-//! authorizes the request as that sender, not as the forwarding node.
+//! authorizes the request with the original sender's role, not with the forwarding node's role.
 
 use std::{
     convert::Infallible,
@@ -44,14 +44,15 @@ use crate::{
 /// The header that identifies the original sender of a forwarded request.
 const SENDER: HeaderName = HeaderName::from_static("tinykv-sender");
 
-/// The `SENDER` value for a plaintext client, and the prefix before a TLS client's common name.
+/// The `SENDER` header is `PLAINTEXT` for a plaintext client. For a TLS client, it is `TLS_PREFIX`
+/// followed by the client's common name.
 const PLAINTEXT: &str = "plain";
 const TLS_PREFIX: &[u8] = b"tls:";
 
 /// The minimum interval between log records about rejected clients.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The TLS configuration and authorization rules of a process. Clones share them.
+/// The TLS configuration and authorization rules of a process. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     /// The TLS configuration.
@@ -162,8 +163,8 @@ pub(crate) enum ConnectionKind {
     RejectedPlaintext,
 }
 
-/// The authenticated sender of a request. It is stored in the extensions of every request from a
-/// TLS client.
+/// The authenticated sender of a request. Every request from a TLS client has a `Caller` in its
+/// extensions.
 #[derive(Clone, Debug)]
 pub struct Caller(Arc<CallerInfo>);
 
@@ -186,13 +187,13 @@ impl Caller {
         Caller(Arc::new(CallerInfo { name: None, from, authorizer: None, rejections, security }))
     }
 
-    /// Returns the original sender of a request that this caller forwarded, or `None` if that
-    /// sender used plaintext.
+    /// Returns the original sender of a request that this caller forwarded, or `None` if the
+    /// original sender used plaintext.
     ///
     /// # Errors
     ///
     /// Returns `PERMISSION_DENIED` if this caller lacks the `peer` role. Returns `UNAUTHENTICATED`
-    /// if the sender used plaintext and this node requires TLS.
+    /// if the original sender used plaintext and this node requires TLS.
     fn forwarded_sender(&self, header: &HeaderValue) -> Result<Option<Caller>, Status> {
         self.check(Role::Peer)?;
         let CallerInfo { from, authorizer, rejections, security, .. } = &*self.0;
@@ -209,7 +210,8 @@ impl Caller {
         }))))
     }
 
-    /// Returns the TLS report of the node that the caller is connected to.
+    /// Returns the TLS report of this node. The report describes the node's own certificates, not
+    /// the caller's.
     pub(crate) fn node_report(&self) -> Option<tls::Report> {
         self.0.security.report()
     }
@@ -240,7 +242,8 @@ impl Caller {
         self.0.authorizer.as_ref().is_none_or(|authorizer| authorizer.has_role(self.name(), role))
     }
 
-    /// Returns the key scope that the caller is limited to, or `None` if it may access all keys.
+    /// Returns the key scope that the caller is limited to, or `None` if the caller may access all
+    /// keys.
     pub fn scope(&self) -> Option<KeyScope> {
         self.0.authorizer.as_ref()?.key_scope(self.0.name.as_deref()?)
     }
@@ -262,7 +265,7 @@ impl Caller {
     }
 }
 
-/// Checks `request` against its sender's key scope. Returns that scope, or `None` if the sender may
+/// Checks `request` against its sender's key scope. Returns the scope, or `None` if the sender may
 /// access all keys.
 ///
 /// # Errors
@@ -280,14 +283,15 @@ pub fn check_scope<Q: InScope>(request: &tonic::Request<Q>) -> Result<Option<Key
     }
 }
 
-/// Sets the `SENDER` header on a request that is about to be forwarded. Without it, the receiving
-/// node would authorize the request with this node's role.
+/// Sets the `SENDER` header on a request that is about to be forwarded. Without the header, the
+/// receiving node would authorize the request with this node's role.
 pub(crate) fn set_sender_header<B>(request: &mut Request<B>) {
     let sender = match request.extensions().get::<Caller>() {
         None => HeaderValue::from_static(PLAINTEXT),
         Some(Caller(info)) => {
             let name = info.name.as_deref().unwrap_or_default();
-            // A name that is not a valid header value is sent as an empty name, which has no role.
+            // If the common name is not a valid header value, send an empty name. An empty name has
+            // no role.
             HeaderValue::from_bytes(&[TLS_PREFIX, name.as_bytes()].concat())
                 .unwrap_or(HeaderValue::from_static("tls:"))
         }
@@ -352,14 +356,15 @@ fn check_role<B>(caller: &Caller, request: &Request<B>) -> Result<(), Status> {
     let path = request.uri().path();
     caller.check(required_by_request(request.method(), path, is_grpc(request)))?;
     match caller.scope() {
-        // Key scopes are only enforced for TiKV's protocol, so a scoped caller may not use the
-        // TinyKV services.
+        // Only the TiKV services enforce key scopes, so a prefix-limited caller may not use the
+        // `tinykvpb` services.
         Some(scope) if path.starts_with("/tinykvpb.") => Err(caller.reject_out_of_scope(&scope)),
         _ => Ok(()),
     }
 }
 
-/// Returns the gRPC error for a plaintext request to a node that requires TLS.
+/// Returns the gRPC error for a plaintext request to a node that requires TLS. The message has no
+/// subject, because clients put the node's address in front of it.
 fn plaintext_status() -> Status {
     let code = Code::TlsMismatch;
     Status::unauthenticated(format!("requires TLS, but the request was sent in plaintext [{code}]"))

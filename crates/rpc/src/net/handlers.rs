@@ -1,8 +1,8 @@
 //! Runs the request handlers of a connection inside the connection's own task.
 //!
 //! With one task per request, every response would wake the connection and be sent in a separate
-//! write. Polling the handlers together sends all ready responses in a single write. This matters
-//! most for writes that complete in the same fsync.
+//! socket write. Polling the handlers together sends all ready responses in a single socket write.
+//! Write requests benefit the most, because one fsync completes many of them at once.
 
 use std::{
     panic::AssertUnwindSafe,
@@ -31,8 +31,8 @@ impl Handlers {
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Handlers {
     fn execute(&self, handler: F) {
         let guarded = AssertUnwindSafe(handler).catch_unwind().map(|ended| {
-            // Dropping the handler has reset its stream. Other requests on the connection are
-            // unaffected.
+            // A panic drops the handler and thereby resets its HTTP/2 stream. Other requests on the
+            // connection are unaffected.
             if ended.is_err() {
                 tracing::error!("request handler panicked, see the panic message for details");
             }
@@ -41,8 +41,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Handlers {
     }
 }
 
-/// A future that drives a connection and its request handlers. It completes when the connection
-/// closes. Any remaining handlers are dropped, since their responses cannot be delivered.
+/// A future that drives a connection and its request handlers until the connection closes. Any
+/// remaining handlers are then dropped, because their responses cannot be delivered.
 pub(crate) struct WithHandlers<C> {
     connection: Pin<Box<C>>,
     handlers: Handlers,
@@ -67,9 +67,9 @@ impl<C: Future> Future for WithHandlers<C> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
         let this = &mut *self;
         loop {
-            // Poll the handlers first, so that the connection writes all their responses at once
-            // before it reads more requests. The handlers' wakeups of store threads are batched
-            // too.
+            // Poll the handlers first, so that the connection writes all ready responses at once
+            // before it reads more requests. `notify::batch` also combines the wakeups that the
+            // handlers send to store threads.
             runtime::notify::batch(|| {
                 while let Poll::Ready(Some(())) = this.running.poll_next_unpin(cx) {}
             });
@@ -93,7 +93,7 @@ mod tests {
 
     use super::*;
 
-    /// A connection that starts its handlers on the first poll. On each poll, it records how many
+    /// A fake connection that starts its handlers on the first poll. Each poll records how many
     /// handlers have finished.
     struct FakeConnection {
         executor: Handlers,
@@ -153,8 +153,8 @@ mod tests {
                 (gate, handler)
             })
             .unzip();
-        // Starting up takes two connection polls: one to submit the handlers, and one after they
-        // have been polled.
+        // The connection is polled twice during startup: once to submit the handlers, and once more
+        // after the handlers have been polled.
         let mut connection = connection(handlers, &ended, 3);
         assert!(poll(&mut connection).is_pending());
         gates.into_iter().for_each(|gate| gate.send(()).unwrap());

@@ -1,8 +1,8 @@
-//! Listens on sockets and serves each connection in its own task, with HTTP/2 settings and graceful
-//! shutdown. See `net/acceptor.rs` for authentication.
+//! Listens on sockets, serves each connection in its own task and shuts connections down
+//! gracefully. See `net/acceptor.rs` for authentication.
 //!
-//! Services are plain tower services on top of hyper. The hot path of a store is thus a path prefix
-//! comparison and a call, without a router in between.
+//! Services are plain tower services on top of hyper, without a generic router. Dispatching a
+//! request on a store costs only a comparison of the path prefix and a function call.
 
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -31,9 +31,11 @@ use super::{
 };
 use crate::admission::memory_quota::{Connection, ProgressStream};
 
-/// How long a rejected plaintext connection stays open, which is long enough to deliver the error.
-/// It must be closed eventually: a node that supports both modes may have fallen back to plaintext
-/// after a failed handshake, and would otherwise never retry TLS.
+/// How long a rejected plaintext connection stays open. The timeout is long enough to deliver the
+/// error.
+///
+/// The connection must be closed eventually. The client may be a node that fell back to plaintext
+/// after a failed TLS handshake, and such a node retries TLS only when it reconnects.
 const REJECTED_PLAINTEXT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The HTTP versions that a port accepts.
@@ -47,8 +49,8 @@ pub enum Protocol {
 
 /// Opens a listening socket. Port 0 selects a free port.
 pub async fn bind(addr: &str) -> io::Result<TcpListener> {
-    // Report an unresolvable name as an unavailable address. Both errors can be transient during
-    // boot.
+    // Report a host name that does not resolve as `AddrNotAvailable`, so that callers retry it.
+    // Both problems can be transient while the machine is booting.
     let unresolved = |error: io::Error| match error.kind() {
         io::ErrorKind::InvalidInput => error,
         _ => io::Error::new(io::ErrorKind::AddrNotAvailable, error),
@@ -56,16 +58,17 @@ pub async fn bind(addr: &str) -> io::Result<TcpListener> {
     bind_first(tokio::net::lookup_host(addr).await.map_err(unresolved)?.collect())
 }
 
-/// Listens on the first of a host name's addresses that is available on this machine. Loopback
-/// addresses are tried last, because other machines connect using the same name.
+/// Listens on the first address in `addrs` that is available on this machine. `addrs` are the
+/// addresses of one host name. Loopback addresses are tried last, because other machines use the
+/// same host name to connect.
 fn bind_first(mut addrs: Vec<SocketAddr>) -> io::Result<TcpListener> {
     addrs.sort_by_key(|addr| addr.ip().is_loopback());
     let mut last = None;
     for addr in addrs {
         match bind_one(addr) {
             Ok(listener) => return Ok(listener),
-            // Do not try the next address, or two servers would end up sharing the same name and
-            // port.
+            // Do not try the next address. Two servers would then be listening under the same host
+            // name and port.
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
             Err(error) => last = Some(error),
         }
@@ -91,7 +94,7 @@ fn bind_one(addr: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// The lifecycle phase of a process. Shutdown first drains gracefully and then stops immediately.
+/// The lifecycle phase of a process. Shutdown goes through `Draining` and then `Stopped`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// Serve requests normally.
@@ -125,8 +128,8 @@ where
                     let connection = connection(stream, from, protocol, service, acceptor);
                     connections.spawn(async move { pool.serve(connection).await });
                 }
-                // This usually means that file descriptors have run out. Back off instead of
-                // spinning.
+                // An accept error usually means that the process has run out of file descriptors.
+                // Back off instead of spinning.
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept connection");
                     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -203,7 +206,8 @@ async fn connection<S>(
     });
     match served.await {
         Some(Ok(())) => {}
-        // Clients disconnect in many ways, none of which is a server error.
+        // Log at debug level, because clients often disconnect abruptly and this is not a server
+        // error.
         Some(Err(error)) => tracing::debug!(%error, "connection closed with error"),
         None => {
             tracing::warn!(%from, "closed connection to free response memory: client stopped reading responses")
@@ -211,9 +215,9 @@ async fn connection<S>(
     }
 }
 
-/// Wraps a client's request stream so that it ends when the process starts draining. Clients never
-/// end their BatchCommands, TSO or heartbeat streams, which would otherwise delay shutdown until
-/// its deadline.
+/// Wraps a client's request stream so that the stream ends when the process starts draining.
+/// Clients never close their BatchCommands, TSO or heartbeat streams, and an open stream would
+/// delay shutdown until the shutdown timeout.
 pub fn while_running<S: Stream + Send + 'static>(
     messages: S,
     phase: &watch::Receiver<Phase>,
@@ -231,9 +235,9 @@ async fn until(phase: &mut watch::Receiver<Phase>, wanted: Phase) {
     let _ = phase.wait_for(|phase| *phase >= wanted).await;
 }
 
-/// Opens a listening socket, or returns `None` if `addr` is empty. During boot, a machine may get
-/// its address shortly after its services start, so an unavailable address is retried. The retries
-/// are bounded, since the address may be mistyped.
+/// Opens a listening socket, or returns `None` if `addr` is empty. Retries if the address is not
+/// available, because a booting machine may be assigned its IP address shortly after its services
+/// start. The number of retries is limited, because the address may be mistyped.
 pub async fn bind_when_available(addr: &str) -> Result<Option<TcpListener>, StartError> {
     const ATTEMPTS_MAX: u32 = 60;
     const PAUSE: Duration = Duration::from_millis(500);

@@ -1,5 +1,5 @@
 //! The path from a socket to a service. [`listen`] accepts connections, [`acceptor`] authenticates
-//! them and authorizes their requests, and [`mux`] provides routing helpers.
+//! clients and authorizes their requests, and [`mux`] provides routing helpers.
 
 pub mod acceptor;
 mod handlers;

@@ -1,5 +1,5 @@
-//! Helpers for routing requests by path. The store and the scheduler each build their own mux from
-//! them.
+//! Helpers for routing requests by path. The store and the scheduler each use these helpers to
+//! build their own mux.
 
 use std::{
     convert::Infallible,
@@ -71,8 +71,8 @@ pub fn unimplemented_service<B>(request: &Request<B>) -> Response<Body> {
         .into_http()
 }
 
-/// Replaces the service name in the request path. This is needed for service aliases, because the
-/// generated servers match on the full path.
+/// Replaces the service name in the request path. Service aliases need this rewrite, because the
+/// generated gRPC servers match on the full path.
 pub fn rename_service<B>(request: &mut Request<B>, service: &str) {
     let method = request.uri().path().rsplit('/').next().unwrap_or_default();
     let Ok(path) = HeaderValue::try_from(format!("/{service}/{method}")) else { return };

@@ -1,8 +1,8 @@
 //! The accounting behind a memory quota. This is a pure state machine that never blocks.
 //!
-//! A caller that needs more bytes than are available joins a FIFO queue. It holds no bytes while it
-//! waits, so the callers ahead of it can finish. While the queue is not empty, no reservation may
-//! grow. This keeps small requests from starving a large one.
+//! A caller that needs more bytes than are available joins a FIFO queue. A waiter must not hold a
+//! reservation, so that waiters cannot deadlock each other. While the queue is not empty, no
+//! reservation may grow. This rule keeps small requests from starving a large request.
 
 use std::collections::VecDeque;
 
@@ -46,7 +46,7 @@ impl Budget {
         self.held
     }
 
-    /// Grows a reservation from `current` to `wanted` bytes.
+    /// Grows a reservation from `current` to `requested` bytes.
     pub(super) fn grow(&mut self, current: usize, wanted: usize) -> Result<(), Denied> {
         let more = wanted.saturating_sub(current);
         if self.max < wanted {
@@ -59,29 +59,32 @@ impl Budget {
         Ok(())
     }
 
-    /// Reserves `bytes` unconditionally, even if that exceeds the budget.
+    /// Reserves `bytes` unconditionally, even if the total then exceeds the budget.
     pub(super) fn force_reserve(&mut self, bytes: usize) {
         self.held += bytes;
     }
 
-    /// Releases `bytes`. Returns the ID and reserved bytes of each waiter that was granted memory
-    /// as a result.
+    /// Releases `bytes`, and grants the freed memory to the waiters at the front of the queue.
+    /// Returns a (waiter ID, granted bytes) pair for each grant.
     pub(super) fn release(&mut self, bytes: usize) -> Vec<(u64, usize)> {
         self.held -= bytes;
         self.grant()
     }
 
-    /// Queues a waiter for `bytes`, capped at the size of the budget. The caller must hold no
-    /// bytes. Returns the ID under which [`release`](Budget::release) or [`cancel`](Budget::cancel)
-    /// will report the grant.
+    /// Adds a waiter for `bytes` to the queue and returns the waiter's ID. A request that exceeds
+    /// the budget waits for the entire budget instead.
+    ///
+    /// The caller must release its current reservation first. When the memory is granted, the
+    /// waiter's ID appears in the result of [`release`](Budget::release) or
+    /// [`cancel`](Budget::cancel).
     pub(super) fn wait(&mut self, bytes: usize) -> u64 {
         self.last_id += 1;
         self.waiting.push_back(Waiter { id: self.last_id, bytes: bytes.min(self.max) });
         self.last_id
     }
 
-    /// Removes waiter `id` from the queue, if present. Returns the waiters that were granted memory
-    /// as a result.
+    /// Removes waiter `id` from the queue, if present. The removal may unblock the waiters behind
+    /// it. Returns a (waiter ID, granted bytes) pair for each of them.
     pub(super) fn cancel(&mut self, id: u64) -> Vec<(u64, usize)> {
         self.waiting.retain(|waiting| waiting.id != id);
         self.grant()

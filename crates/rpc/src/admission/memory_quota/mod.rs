@@ -1,9 +1,10 @@
-//! A shared memory quota for responses. A response is charged from when it is built until it has
-//! been written to the socket. Requests have a separate quota (`requests.rs`).
+//! A shared memory quota for responses. A response is charged to the quota from the time it is
+//! built until it has been written to the socket. Requests have a separate quota (`requests.rs`).
 //!
 //! The size of a response is not known in advance, so a read grows its reservation as it finds more
 //! data. If the quota is exhausted, the read discards its partial result, waits for memory and
-//! starts over. Small responses are not charged, because the accounting would cost more than a get.
+//! starts over. Small responses are not charged, because the accounting would cost more than a
+//! point get.
 
 mod budget;
 mod requests;
@@ -31,7 +32,8 @@ pub(crate) use responses::ProgressStream;
 /// Responses up to this many bytes are not charged to the quota.
 const SMALL_RESPONSE_BYTES: usize = 16 << 10;
 
-/// How often a request that is waiting for memory checks for stuck connections that hold it.
+/// How often a request that is waiting for memory checks for stuck connections. Closing a stuck
+/// connection frees the memory of its unsent responses.
 const STUCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A memory quota with a FIFO wait queue. Clones share the quota.
@@ -43,7 +45,7 @@ struct Shared {
     budget: Budget,
     /// The requests that are waiting for memory, by their queue ID.
     waiting: BTreeMap<u64, oneshot::Sender<Reservation>>,
-    /// The connections that have carried a charged response.
+    /// The connections that have had a response charged to this quota.
     connections: Vec<Weak<Connection>>,
 }
 
@@ -90,8 +92,9 @@ impl MemoryQuota {
         self.shared().budget.held()
     }
 
-    /// Waits in FIFO order for enough memory to retry a response that was abandoned at `bytes`.
-    /// Reserves twice that amount, since the final size is unknown.
+    /// Waits in FIFO order for enough memory to retry a read that ran out of quota when its
+    /// response needed `bytes` bytes. Reserves twice that amount, because the final size of the
+    /// response is unknown.
     ///
     /// # Errors
     ///
@@ -105,8 +108,8 @@ impl MemoryQuota {
         }
     }
 
-    /// Waits in FIFO order to reserve `bytes`, capped at the size of the quota. While waiting,
-    /// periodically closes the stuck connections that hold memory from `response_quota`.
+    /// Waits in FIFO order to reserve `bytes`, or the entire quota if `bytes` exceeds it. While
+    /// waiting, periodically closes the stuck connections that hold memory from `response_quota`.
     async fn reserve(&self, bytes: usize, response_quota: &MemoryQuota) -> Reservation {
         let (mut grant, mut slot) = {
             let mut shared = self.shared();
@@ -131,14 +134,14 @@ impl MemoryQuota {
         held
     }
 
-    /// Charges `data` to the quota until it is dropped. This may exceed the quota, because a
-    /// response that is already complete is never discarded.
+    /// Charges `data` to the quota until `data` is dropped. The charge succeeds even if it exceeds
+    /// the quota, because a complete response is never discarded.
     pub fn charge(&self, data: Bytes) -> Bytes {
         if data.len() <= SMALL_RESPONSE_BYTES { data } else { self.begin().keep(data) }
     }
 
-    /// Charges a value that was read to the quota until it is dropped. Returns `None` if the quota
-    /// is exhausted.
+    /// Charges `value` to the quota until `value` is dropped. Returns `None` if the quota is
+    /// exhausted.
     pub fn try_charge(&self, value: Bytes) -> Option<Bytes> {
         if value.len() <= SMALL_RESPONSE_BYTES {
             return Some(value);
@@ -165,7 +168,8 @@ impl MemoryQuota {
                 (shared.waiting.remove(&id), held)
             })
             .collect();
-        // Unlock first: an undelivered reservation is dropped, and releasing it takes the lock.
+        // Unlock before sending. If a waiter has been cancelled, its reservation is dropped here,
+        // and dropping a reservation locks the mutex again.
         drop(shared);
         for (grant, held) in grants {
             let _ = grant.map(|grant| grant.send(held));
@@ -178,7 +182,7 @@ impl MemoryQuota {
     }
 }
 
-/// A guard that removes a waiter from the queue if it is cancelled.
+/// A guard that removes a waiter from the queue if the waiter's future is cancelled.
 struct QueueSlot<'a> {
     quota: &'a MemoryQuota,
     /// The waiter's queue ID, or `None` once the memory has been granted.
@@ -202,7 +206,8 @@ impl Reservation {
             return true;
         }
         let mut shared = self.quota.shared();
-        // Try to reserve 25% extra, since this is called for every key-value pair.
+        // Scans call `grow` for every key-value pair. Try to reserve 25% extra, so that most calls
+        // do not need the lock.
         let spare = (bytes + bytes / 4).min(shared.budget.max());
         let granted = [spare, bytes]
             .into_iter()
@@ -211,8 +216,8 @@ impl Reservation {
         granted.is_some()
     }
 
-    /// Resizes the reservation to the length of `data`, even if that exceeds the quota, and holds
-    /// it until `data` is dropped.
+    /// Resizes the reservation to the length of `data`, even if the new size exceeds the quota. The
+    /// memory stays reserved until the returned bytes are dropped.
     pub fn keep(mut self, data: Bytes) -> Bytes {
         let bytes = if data.len() <= SMALL_RESPONSE_BYTES { 0 } else { data.len() };
         self.quota.shared().budget.force_reserve(bytes);
@@ -229,7 +234,8 @@ impl Reservation {
         self.bytes
     }
 
-    /// Holds the entire reservation until `data`, a part of the response, is dropped.
+    /// Attaches the entire reservation to `data`, which must be part of the response. The memory
+    /// stays reserved until the returned bytes are dropped.
     pub fn keep_with(self, data: Bytes) -> Bytes {
         if self.bytes == 0 { data } else { self.attach(data) }
     }
@@ -291,8 +297,8 @@ impl SharedReservation {
         SharedReservation(Arc::new(Mutex::new(SharedReservationState { held, denied_bytes: None })))
     }
 
-    /// Grows the reservation to `bytes` in total. Returns false if the quota is exhausted, in which
-    /// case the caller must abandon the response.
+    /// Grows the reservation to `bytes` in total. Returns false if the quota is exhausted. The
+    /// caller must then discard its partial response.
     pub fn grow(&self, bytes: usize) -> bool {
         let mut state = self.state();
         let granted = state.held.grow(bytes);
@@ -300,7 +306,8 @@ impl SharedReservation {
         granted
     }
 
-    /// Returns [`grow`](SharedReservation::grow) as a closure, for use by a read meter.
+    /// Returns a closure that calls [`grow`](SharedReservation::grow), for use by an
+    /// `engine::Meter`.
     pub fn grow_fn(&self) -> impl Fn(usize) -> bool + Send + Sync + 'static {
         let growth = self.clone();
         move |bytes| growth.grow(bytes)
@@ -379,7 +386,7 @@ mod tests {
         let Poll::Ready(Ok(held)) = waiter.as_mut().poll(&mut cx) else {
             panic!("memory should have been granted")
         };
-        assert_eq!(quota.held(), 100 * KIB, "a retry should reserve twice the size");
+        assert_eq!(quota.held(), 100 * KIB, "a retry should reserve twice the requested size");
         drop(held);
         assert_eq!(quota.held(), 0);
         let Poll::Ready(Err(error)) = pin!(quota.wait(101 * KIB)).poll(&mut cx) else {

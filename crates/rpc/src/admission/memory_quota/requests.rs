@@ -1,12 +1,13 @@
-//! Memory quotas for requests. A request is charged from before it is read until its response is
-//! sent.
+//! Memory quotas for requests. A request reserves memory before it is read, and releases the memory
+//! when its response is sent.
 //!
-//! Large requests of up to a quarter of the quota share it. Requests above that size are admitted
-//! one at a time, whatever their size, so a slow upload only delays other oversized requests.
+//! Large requests share one quota. A request that needs more than a quarter of that quota is
+//! *oversized*. Oversized requests are admitted separately and one at a time, so a slow upload
+//! delays only other oversized requests.
 //!
-//! Medium-sized requests have their own quota and never queue behind large ones. Each connection
-//! may also have one medium-sized request in flight beyond that quota. A client that floods the
-//! store or stalls therefore cannot block other clients.
+//! Medium-sized requests have their own quota and never queue behind large requests. In addition,
+//! each connection may have one medium-sized request in flight that does not count against this
+//! quota. A client that floods the store or stalls therefore cannot block other clients.
 
 use std::sync::Arc;
 
@@ -15,8 +16,9 @@ use types::limits;
 
 use super::{Connection, MemoryQuota, resident};
 
-/// Creates the admission control for requests. Received requests share `bytes_max` bytes, and their
-/// decoded forms share another `bytes_max`. Queued unary calls may buffer up to `backlog_bytes`.
+/// Creates the admission control for requests. The encoded bytes of large requests are limited to
+/// `bytes_max` in total, and their decoded messages to another `bytes_max`. Unary calls that are
+/// waiting for a permit may buffer up to `backlog_bytes` in total.
 pub fn request_quota(
     bytes_max: usize,
     backlog_bytes: usize,
@@ -29,13 +31,13 @@ pub fn request_quota(
 
 struct Quotas {
     bytes_max: usize,
-    /// Two quotas: one that large requests share, and one that admits oversized requests one at a
-    /// time.
+    /// The quotas for encoded request bytes. Large requests share the first quota, and the second
+    /// admits oversized requests one at a time. `decoded` is the same pair for decoded messages.
     received: [MemoryQuota; 2],
     decoded: [MemoryQuota; 2],
     medium: MemoryQuota,
-    /// Used to find and close connections whose clients do not read responses. Their stalled
-    /// streams also hold request memory.
+    /// The response quota, used to find and close connections whose clients have stopped reading
+    /// responses. Closing such a connection also frees the memory of its requests.
     response_quota: MemoryQuota,
 }
 

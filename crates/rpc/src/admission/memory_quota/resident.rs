@@ -1,9 +1,9 @@
 //! Delays large requests and rejects bulk splits when the resident set size (RSS) of the process is
 //! near its limit.
 //!
-//! A large write keeps using memory after its response is sent, while it is flushed to SSTs and
-//! then compacted. No quota accounts for that memory. The next large request therefore pauses to
-//! let this work finish before it allocates more.
+//! A large write keeps using memory after its response is sent, while its data is flushed to SSTs
+//! and then compacted. No quota accounts for that memory. The next large request therefore pauses
+//! before it allocates more memory, to give the flush and compaction time to finish.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -15,20 +15,23 @@ const HEADROOM: ByteSize = ByteSize::mib(96);
 /// How long a request sleeps before it checks the RSS again.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// A request pauses at most once per this many bytes of its size. Permanently high memory usage
-/// thus slows requests down but never blocks them.
+/// A request pauses at most `size / BYTES_PER_PAUSE` times. Because of this bound, permanently high
+/// memory usage slows requests down but never blocks them.
 const BYTES_PER_PAUSE: usize = 256 << 10;
 
-/// The memory used per region by a store and a scheduler together, since they may share a process.
+/// The memory that one region uses in a store and in the scheduler combined. Both are counted,
+/// because a store and the scheduler may share a process.
 const REGION_BYTES: u64 = 8 << 10;
 
-/// Splits into at most this many regions are always allowed. This covers size-based splits.
+/// A split that creates at most this many regions is always allowed. Automatic size-based splits
+/// fall under this limit.
 const SMALL_SPLIT_REGIONS: usize = 64;
 
 static LIMIT: OnceLock<ByteSize> = OnceLock::new();
 
 /// Sets the RSS limit for the whole process. Only the first call has an effect. An application that
-/// embeds a store should not call this, since its own memory would count against the limit.
+/// embeds a store should not set a limit, because the application's own memory would count against
+/// it.
 pub fn limit_resident(limit: ByteSize) {
     LIMIT.get_or_init(|| limit);
 }
@@ -41,7 +44,7 @@ pub fn resident_bytes() -> Option<u64> {
 }
 
 /// Returns whether the process has enough memory for `count` more regions. Unlike requests, regions
-/// hold their memory indefinitely, so they must not use up the headroom.
+/// hold their memory indefinitely, so new regions must leave the headroom free.
 pub fn has_memory_for_regions(count: usize) -> bool {
     let known = LIMIT.get().zip(resident_bytes());
     known.is_none_or(|(limit, resident)| regions_fit(count, resident, *limit))

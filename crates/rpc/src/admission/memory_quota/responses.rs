@@ -1,8 +1,8 @@
 //! Tracks the unsent responses of each connection.
 //!
 //! Unsent responses hold memory that other requests may be waiting for. A client that stalls or
-//! never reads its responses could hold the entire quota indefinitely, so its connection is closed.
-//! To the client this looks like a network failure.
+//! never reads its responses could hold the entire quota indefinitely, so the server closes the
+//! client's connection. The client sees an ordinary network failure.
 
 use std::{
     future::Future,
@@ -22,8 +22,9 @@ use tokio::{
     time::Instant,
 };
 
-/// How long a client may go without reading while other requests wait for the memory of its
-/// responses. This is long enough to outlast a GC pause in the client.
+/// How long a client may go without reading responses before its connection counts as stuck. A
+/// stuck connection is closed only if other requests are waiting for memory. The timeout is long
+/// enough to outlast a GC pause in the client.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
@@ -35,14 +36,15 @@ tokio::task_local! {
 #[derive(Debug)]
 pub struct Connection {
     start: Instant,
-    /// When the client last read data or had nothing to read, in milliseconds since `start`.
+    /// The time of the last progress, in milliseconds since `start`. It is updated on each
+    /// successful socket write, and when `unsent_bytes` rises from zero.
     last_progress_ms: AtomicU64,
     /// The total size of the unsent responses, in bytes.
     unsent_bytes: AtomicUsize,
     /// Whether the connection has been registered with the quota.
     is_registered: AtomicBool,
     close: Notify,
-    /// A permit for one medium-sized request outside the shared quota.
+    /// A permit for one medium-sized request that does not count against the shared quota.
     dedicated_permit: Arc<Semaphore>,
 }
 
@@ -59,7 +61,7 @@ impl Connection {
         })
     }
 
-    /// Returns the connection of the current request, if the request arrived on one.
+    /// Returns the connection that the current task is serving, if any.
     pub(super) fn current() -> Option<Arc<Connection>> {
         CONNECTION.try_with(Arc::clone).ok()
     }
@@ -70,13 +72,13 @@ impl Connection {
         Arc::clone(&Connection::current()?.dedicated_permit).acquire_owned().await.ok()
     }
 
-    /// Runs `served` as this connection's task. Returns `None` if the connection was closed to
+    /// Runs `future` as this connection's task. Returns `None` if the connection was closed to
     /// reclaim its memory.
-    pub async fn serve<F: Future>(self: Arc<Self>, served: F) -> Option<F::Output> {
+    pub async fn serve<F: Future>(self: Arc<Self>, future: F) -> Option<F::Output> {
         let connection_ref = Arc::clone(&self);
         let served = async move {
             tokio::select! {
-                served = served => Some(served),
+                output = future => Some(output),
                 () = connection_ref.close.notified() => None,
             }
         };
@@ -98,7 +100,7 @@ impl Connection {
     }
 }
 
-/// A guard that counts part of a response as unsent until it is dropped.
+/// A guard that counts a response's bytes as unsent until the guard is dropped.
 #[derive(Debug)]
 pub(super) struct Unsent {
     connection: Arc<Connection>,
