@@ -1,9 +1,10 @@
-//! The Coprocessor RPC. This module gives a plan access to a region's rows, enforces its resource
-//! limits and maps its errors to the response. The `coprocessor` crate executes the plan.
+//! The Coprocessor RPC. This module gives a query plan access to a region's rows, enforces the
+//! request's resource limits and maps errors to the response. The `coprocessor` crate executes the
+//! plan.
 //!
-//! Responses never contain partial results. A region error, a lock or any other error replaces the
-//! data. A value error that has a MySQL error code is returned inside the `SelectResponse`, so that
-//! the SQL statement fails with that code.
+//! Responses never contain partial results. After a region error, a lock or any other error, the
+//! response contains only the error. An evaluation error that has a MySQL error code is returned
+//! inside the `SelectResponse`, so that the SQL statement fails with that code.
 
 use std::{pin::pin, sync::Arc};
 
@@ -74,13 +75,14 @@ impl KvService {
             let mut rows = Rows { read, snapshot, keys, keyspace, cursor: None };
             match compute(plan.clone(), &ranges_to_read, &mut rows, &mut RequestBudget(budget)) {
                 Ok(data) => Ok(Ok(budget.held().keep(data.into()))),
-                // Pass engine and lock errors to the storage layer, which handles them as for any
-                // other read.
+                // Pass engine and lock errors to the storage layer. It handles them in the same way
+                // for all reads.
                 Err(coprocessor::Error::Read(error)) => Err(error),
                 Err(error) => Ok(Err(error_response(error))),
             }
         };
-        // The response data already carries its memory reservation.
+        // Discard the returned reservation. It is empty, because the closure has already attached
+        // the reserved memory to the response data.
         let (computed, _) = self.read_as_of(context, start_ts, wanted, read).await?;
         Ok(match computed {
             Ok(Ok(data)) => Response { data, ..Response::default() },
@@ -156,7 +158,7 @@ struct Rows<'a> {
     snapshot: &'a dyn Snapshot,
     /// The region's range, in user keys.
     keys: KeyRange,
-    /// The keyspace prefix, which the plan's keys omit.
+    /// The keyspace prefix. Keys in the plan do not include this prefix.
     keyspace: Bytes,
     cursor: Option<Cursor<'a>>,
 }

@@ -1,8 +1,9 @@
-//! Maps internal errors to their wire representation. All such mappings are defined here.
+//! Maps internal errors to their wire representation.
 //!
-//! Region errors are sent as `errorpb.Error`, with both the typed field and a message. Other errors
-//! of raw commands go into the `error` string, with their code and remedy, and clients do not retry
-//! them. Responses that have no `error` string carry a single pair with an abort error instead.
+//! Region errors are sent as `errorpb.Error`, with both the typed field and a message. Any other
+//! error of a raw command goes into the response's `error` string, together with its code and
+//! remedy. Clients do not retry these errors. A response type that has no `error` string carries a
+//! single key-value pair with an abort error instead.
 //!
 //! An undetermined outcome is reported in one of three ways:
 //!
@@ -72,7 +73,8 @@ pub(crate) fn region_error(error: &RegionError) -> Box<errorpb::Error> {
             out.raft_entry_too_large =
                 Some(errorpb::RaftEntryTooLarge { region_id: region.0, entry_size: *size });
         }
-        // `errorpb.Error` has no field for this error. The message carries its code.
+        // `errorpb.Error` has no field for this error, so clients see only the message and its
+        // error code.
         RegionError::Invalid { .. } => {}
         RegionError::DiskFull { store, .. } => {
             let reason = error.to_string();
@@ -94,8 +96,8 @@ enum WireError {
 fn to_wire(error: &Error) -> WireError {
     match error {
         Error::Region(error) => WireError::Region(region_error(error)),
-        // Nothing was written and the scheduler outage is temporary. Use a region error, because
-        // clients retry only those automatically.
+        // Nothing was written, and the scheduler outage is temporary. Return a region error,
+        // because clients retry only region errors automatically.
         Error::KeyModeUnavailable { .. } => {
             let (reason, retry_after) = (text(error), limits::RETRY_STOPPED_AFTER);
             WireError::Region(region_error(&RegionError::ServerIsBusy { reason, retry_after }))
@@ -201,8 +203,8 @@ impl ErrorResponse for kvrpcpb::PhysicalScanLockResponse {
     }
 }
 
-/// Implements [`ErrorResponse`] for responses with a `region_error` field and a list of pairs, each
-/// of which can carry an error.
+/// Implements [`ErrorResponse`] for responses with a `region_error` field and a list of key-value
+/// pairs. A non-region error is returned in a pair.
 macro_rules! responses_with_pairs {
     ($($response:path: $pairs:ident),* $(,)?) => {$(
         impl ErrorResponse for $response {
@@ -257,7 +259,7 @@ fn make_retryable(mut error: Box<errorpb::Error>) -> Box<errorpb::Error> {
 }
 
 /// Implements [`KeyErrorResponse`] for responses with a `region_error` field and one or more key
-/// errors. Any other error is reported as an abort.
+/// errors. An error that is neither a region error nor a key error is reported as an abort.
 macro_rules! responses_with_key_errors {
     ($($response:ident($self:ident, $error:ident) $set:expr;)*) => {$(
         impl KeyErrorResponse for kvrpcpb::$response {
@@ -283,8 +285,8 @@ macro_rules! responses_with_key_errors {
     )*};
 }
 
-/// Wraps a request-level error as the response's only pair, because client-rust checks only the
-/// pairs for errors.
+/// Wraps a request-level error in a single key-value pair, because client-rust checks only a
+/// response's pairs for errors.
 fn only_pair(error: &kvrpcpb::KeyError) -> Vec<kvrpcpb::KvPair> {
     vec![kvrpcpb::KvPair { error: Some(Box::new(error.clone())), ..Default::default() }]
 }

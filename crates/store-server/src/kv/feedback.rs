@@ -1,9 +1,10 @@
 //! Health feedback, which reports the store's slow score to clients. Clients that use replica reads
-//! avoid a store while it is slow.
+//! avoid stores with a high score.
 //!
-//! The score measures disk latency. It follows the fraction of Raft log fsyncs that were slow. A
-//! second in which writes were waiting and no fsync completed counts as entirely slow. The score is
-//! smoothed, so one bad second does not mark the store as slow but three do.
+//! The score measures disk latency, and grows with the fraction of slow Raft log fsyncs. A second
+//! in which writes were waiting but no fsync completed gets the maximum score. The score is a
+//! moving average: one slow second does not mark the store as slow, but three consecutive slow
+//! seconds do.
 
 use std::{
     sync::{
@@ -21,10 +22,11 @@ use types::Histogram;
 /// updates.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The first bucket of the fsync latency histogram that counts as slow. It starts at about 500 ms.
+/// The first bucket of the fsync latency histogram that counts as slow. The bucket's lower bound is
+/// about 500 ms.
 const FIRST_SLOW_BUCKET: usize = 20;
 
-/// The lowest (healthy) and highest (slowest) score.
+/// The lowest score (healthy) and the highest score (slowest).
 const SCORES: (u64, u64) = (1, 100);
 
 /// Produces a store's health feedback. Clones share the same state.
@@ -55,7 +57,8 @@ impl Feedback {
         Feedback(Arc::new(FeedbackState { last, disk: Mutex::new(disk) }))
     }
 
-    /// Returns the next feedback message for `storage`, updating the score if it is due.
+    /// Returns the next feedback message for `storage`. Updates the score first if [`INTERVAL`] has
+    /// passed since the last update.
     pub(crate) fn report(&self, storage: &Storage, now: Duration) -> HealthFeedback {
         let score = {
             let mut disk = self.0.disk.lock().unwrap_or_else(PoisonError::into_inner);
@@ -95,8 +98,9 @@ impl Disk {
 mod tests {
     use super::*;
 
-    /// Returns the score after each second, given that second's fsync latencies in milliseconds.
-    /// `None` stands for a write that is waiting on a stalled fsync.
+    /// Simulates one second per element of `syncs`, and returns the score after each second. An
+    /// element lists that second's fsync latencies in milliseconds. `None` stands for a write that
+    /// is waiting on a stalled fsync.
     fn scores(syncs: &[&[Option<u64>]]) -> Vec<u64> {
         let mut disk = Disk { at: Duration::ZERO, syncs: Histogram::default(), score: SCORES.0 };
         let mut stats = Statistics::default();
@@ -116,7 +120,7 @@ mod tests {
         assert_eq!((&slow, slow[0] < 80, 80 < slow[2]), (&stuck, true, true), "{slow:?}");
         let mut seconds: Vec<&[Option<u64>]> = vec![&[Some(900)]; 9];
         seconds.extend([&[] as &[_]; 9]);
-        assert_eq!(scores(&seconds)[17], 1, "the score should recover once the disk does");
+        assert_eq!(scores(&seconds)[17], 1, "the score should return to 1 once fsyncs are no longer slow");
         assert!(scores(&[&[Some(900), Some(1), Some(1), Some(1)][..]; 9])[8] < 30);
     }
 }

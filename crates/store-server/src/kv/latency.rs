@@ -1,5 +1,5 @@
-//! Per-method request latency histograms. Requests update them without locking, and metrics scrapes
-//! read them.
+//! Per-method request latency histograms. Updates are lock-free, and the histograms are read at
+//! scrape time.
 
 use std::{
     fmt,
@@ -19,8 +19,8 @@ use rpc::{
 use runtime::Clock;
 use types::Histogram;
 
-/// The number of histogram buckets. Their bounds are powers of two in microseconds, up to about a
-/// minute.
+/// The number of histogram buckets. The bucket bounds are powers of two in microseconds, up to
+/// about a minute.
 const BUCKETS: usize = 27;
 
 type LatencyHistogram = Histogram<BUCKETS>;
@@ -46,8 +46,8 @@ impl RpcLatency {
 
     /// Awaits `request` and records its latency under `method`.
     ///
-    /// The caller pins the future. A future passed by value would be copied, and would take up
-    /// space twice in the caller's state machine.
+    /// The caller pins the future. If the future were passed by value, the caller's async state
+    /// machine would contain two copies of it.
     pub(crate) async fn timed<F: Future>(
         &self,
         method: KvMethod,
@@ -65,8 +65,8 @@ impl RpcLatency {
         self.clock.monotonic()
     }
 
-    /// Records the latency of `requests` requests that started at `start` and have just completed
-    /// together.
+    /// Records the same latency for a group of requests that started at `start` and have just
+    /// completed together. `requests` is the number of requests.
     pub(crate) fn record(&self, method: KvMethod, start: Duration, requests: u64) {
         let took = self.now().saturating_sub(start);
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);

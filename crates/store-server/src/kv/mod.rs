@@ -1,8 +1,9 @@
 //! The key-value service, with one async handler per RPC.
 //!
 //! The handlers are independent of the gRPC framing. Unary calls, BatchCommands and the TinyKV
-//! course API are thin wrappers around them. Handlers report errors inside the response message
-//! instead of as a gRPC status. This module is on the hot path for reads and writes.
+//! course API are thin wrappers around the same handlers. Handlers report errors inside the
+//! response message instead of as a gRPC status. This module is on the hot path for reads and
+//! writes.
 
 mod coprocessor;
 pub(crate) mod errors;
@@ -88,8 +89,9 @@ impl KvService {
     /// Creates a service on top of `storage`.
     ///
     /// - `scheduler` allocates the IDs of new regions.
-    /// - `unreported` delays responses that mention a split until the scheduler knows about it.
-    /// - `latency` collects the request durations that callers of the service record.
+    /// - `unreported` delays responses that mention a split until the scheduler has learned of the
+    ///   split.
+    /// - `latency` holds the request latency histograms. The service's callers record into them.
     /// - `reads` runs long reads in the read pool.
     /// - `feedback` tracks the store's health.
     pub(crate) fn new(
@@ -114,13 +116,14 @@ impl KvService {
         }
     }
 
-    /// Enables deadlock detection, which rejects a lock wait that would create a wait-for cycle.
+    /// Enables deadlock detection. A lock wait that would create a wait-for cycle then fails with a
+    /// deadlock error.
     pub(crate) fn with_detector(self, detector: DeadlockDetector) -> KvService {
         KvService { detector: Some(detector), ..self }
     }
 
-    /// Returns a copy of the service for a caller with the given `limits`. The gRPC layer
-    /// authorizes the keys in a request before it calls the service.
+    /// Returns a copy of the service for a caller with the given `limits`. The service does not
+    /// check the keys that a request lists, because the gRPC layer has already authorized them.
     pub(crate) fn with_limits(&self, limits: Limits) -> KvService {
         KvService { limits: Some(limits), ..self.clone() }
     }
@@ -151,8 +154,8 @@ impl KvService {
         &self.guard
     }
 
-    /// Returns true if the caller may access `key`. Used for keys that the request did not list,
-    /// which the gRPC layer has not authorized.
+    /// Returns true if the caller may access `key`. The gRPC layer authorizes only the keys that a
+    /// request lists, so any other key needs this check.
     pub(crate) fn may_access(&self, key: &[u8]) -> bool {
         self.limits().and_then(Limits::scope).is_none_or(|space| space.contains(key))
     }
@@ -186,16 +189,17 @@ impl KvService {
         self.feedback.report(&self.storage, self.latency.now())
     }
 
-    /// Returns a view for a batch of point gets, which share one snapshot and one clock reading.
+    /// Returns a view for a batch of point gets. The gets share one snapshot and one clock reading.
     pub(crate) fn view(&self) -> Result<View, Error> {
         self.storage.view()
     }
 
-    /// Serves a RawGet from `view`, which must have been taken after the request arrived.
+    /// Serves a RawGet from `view` without waiting. The view must have been taken after the request
+    /// arrived.
     ///
-    /// Returns `None` if the request has to wait for a ReadIndex, for the scheduler to learn of a
-    /// split, or for memory quota for a large value. The caller must then use
-    /// [`raw_get`](Self::raw_get).
+    /// Returns `None` if the request has to wait, and the caller must then use
+    /// [`raw_get`](Self::raw_get). A request waits if it needs a ReadIndex, if its region epoch is
+    /// stale, or if its value does not fit in the memory quota.
     pub(crate) fn raw_get_in(
         &self,
         view: &View,
@@ -222,8 +226,8 @@ impl KvService {
                     offload_if_large(value.len()).await;
                     Ok(Some(value))
                 }
-                // The memory quota cannot fit this value right now. Wait for quota and read it
-                // again.
+                // The value does not fit in the memory quota right now. Wait for memory and read
+                // the value again.
                 None => {
                     let timeout = self.timeout_for(request.context.as_ref());
                     let get = move |view: &View| view.raw_get(&context, &request.cf, &request.key);
@@ -445,8 +449,8 @@ impl KvService {
         if let Err(error) = self.storage.check_cluster(&context(request.context.as_ref())) {
             return UnsafeDestroyRangeResponse::failed(&error);
         }
-        // The key mode determines which stored keys the bounds refer to, because transactional keys
-        // are encoded.
+        // Transactional keys are stored in encoded form, so the store needs the key mode to
+        // interpret the range bounds.
         if let Err(error) = learn_key_mode(&self.storage, &self.scheduler).await {
             // Clients of this RPC treat a region error as success, so use the `error` field.
             let error = errors::text(&Error::KeyModeUnavailable { reason: error.to_string() });
@@ -460,8 +464,9 @@ impl KvService {
         )
     }
 
-    /// Awaits `request`. If it fails with `EpochNotMatch`, delays the error until the scheduler
-    /// knows the regions that it lists. The caller pins the future, as for [`RpcLatency::timed`].
+    /// Awaits `request`. If the request fails with `EpochNotMatch`, delays the error until the
+    /// scheduler has learned of the regions in the error. The caller pins the future to avoid a
+    /// copy (see [`RpcLatency::timed`]).
     pub(crate) async fn await_split_reports<T>(
         &self,
         request: Pin<&mut impl Future<Output = Result<T, Error>>>,
@@ -473,7 +478,8 @@ impl KvService {
         result
     }
 
-    /// Returns the timeout for a request: the server's limit, or the client's if that is shorter.
+    /// Returns the timeout for a request, which is the smaller of the server's limit and the
+    /// client's `max_execution_duration_ms`.
     pub(crate) fn timeout_for(&self, context: Option<&kvrpcpb::Context>) -> Duration {
         match context.map_or(0, |context| context.max_execution_duration_ms) {
             0 => self.reads.timeout(),
@@ -481,13 +487,13 @@ impl KvService {
         }
     }
 
-    /// Charges `value` to the response memory quota until it is dropped. Returns `None` if the
-    /// quota cannot fit it right now.
+    /// Charges `value` to the response memory quota until `value` is dropped. Returns `None` if the
+    /// quota is exhausted.
     pub(crate) fn charge_memory(&self, value: Bytes) -> Option<Bytes> {
         self.reads.memory().try_charge(value)
     }
 
-    /// Runs a point read on a fresh view. If the leader lease has expired, retries it after a
+    /// Runs a point read on a new view. If the leader lease has expired, retries the read after a
     /// ReadIndex.
     async fn point_read<T>(
         &self,
@@ -503,9 +509,9 @@ impl KvService {
         self.await_split_reports(pin!(attempt)).await
     }
 
-    /// Runs a potentially long read that costs at least `steps` cursor steps, using the read pool
-    /// if necessary. If the leader lease has expired, retries it after a ReadIndex. Returns the
-    /// result and its memory reservation.
+    /// Runs a potentially long read, in the read pool if necessary. `steps` is a lower bound on its
+    /// cost in cursor steps. If the leader lease has expired, retries the read after a ReadIndex.
+    /// Returns the result and its memory reservation.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         context: &RequestContext,
@@ -534,8 +540,8 @@ impl KvService {
         self.await_split_reports(pin!(done)).await
     }
 
-    /// Runs `read_fn` on the MVCC data of a region that this store leads. The read costs at least
-    /// `steps` cursor steps, and moves to the read pool if it is long.
+    /// Runs `read_fn` on the MVCC data of a region that this store leads. `steps` is a lower bound
+    /// on the cost in cursor steps. A long read moves to the read pool.
     pub(crate) async fn read_mvcc<T: Send + 'static>(
         &self,
         context: &RequestContext,
@@ -549,8 +555,8 @@ impl KvService {
         Ok(found)
     }
 
-    /// Scans the part of the user key `range` that is inside the region for locks that match
-    /// `filter`. Returns at most `limit` locks, and the key to resume from.
+    /// Scans `range` for locks that match `filter`. `range` is in user keys and is clamped to the
+    /// region. Returns at most `limit` locks, and the key to resume from.
     pub(crate) async fn locks(
         &self,
         context: &RequestContext,

@@ -18,8 +18,8 @@ use types::{
 use super::{KvService, errors::ErrorResponse};
 use crate::scheduler_client::{SchedulerError, operators::split_children};
 
-/// The number of keys that a range deletion reads per batch, and the approximate number of changes
-/// per Raft proposal.
+/// The number of keys that a range deletion reads per batch, and the approximate maximum number of
+/// changes per Raft proposal.
 const DELETE_BATCH_KEYS: usize = 256;
 const PROPOSAL_CHANGES_MAX: usize = 2048;
 /// The cost of finding one batch of keys in all column families, in cursor steps.
@@ -54,7 +54,8 @@ impl KvService {
     }
 
     /// Deletes all MVCC versions and locks in a range within the region. A `notify_only` request is
-    /// only validated, because there are no observers to notify.
+    /// validated but deletes nothing. TiKV uses such requests to notify observers, which this store
+    /// does not have.
     pub(crate) async fn kv_delete_range(&self, request: DeleteRangeRequest) -> DeleteRangeResponse {
         let context = context(request.context.as_ref());
         let range = KeyRange { start: request.start_key, end: request.end_key };
@@ -121,8 +122,8 @@ impl KvService {
         };
         match self.await_split_reports(pin!(self.split(&context, keys))).await {
             Ok(regions) => {
-                // A client that learns of the new regions may query the scheduler for them, so wait
-                // until they have been reported.
+                // The client may look the new regions up in the scheduler next, so wait until the
+                // split has been reported there.
                 self.unreported().wait(&regions).await;
                 let regions: Vec<_> = regions.iter().map(convert::region_to_proto).collect();
                 let mut response = SplitRegionResponse::default();
@@ -135,13 +136,13 @@ impl KvService {
         }
     }
 
-    /// Returns true if this cluster may store unencoded keys. In any other cluster, clients could
-    /// not decode an unencoded region boundary.
+    /// Returns true if this cluster may store unencoded keys. In an API v2 or transactional
+    /// cluster, split keys must be encoded, because clients decode region boundaries.
     async fn allows_unencoded_keys(&self) -> Result<bool, Error> {
         let key_mode = match (self.storage().ident().api, self.storage().key_mode()) {
             (ApiMode::V2, _) => return Ok(false),
-            // This store has not learned the key mode, but a write to another store may have set
-            // it.
+            // This store has not learned the key mode yet, but a write to another store may already
+            // have pinned it. Ask the scheduler.
             (ApiMode::V1, None) => {
                 self.scheduler().cluster_state().await.map_err(split_busy_error)?.key_mode
             }

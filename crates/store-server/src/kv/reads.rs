@@ -3,14 +3,14 @@
 //!
 //! The cost of a read is not known in advance: a scan for ten keys may have to skip a million
 //! tombstones. Switching threads costs about as much as reading fifty pairs, so a read starts
-//! inline with a small budget unless it is already known to exceed it. A read that exhausts the
-//! budget restarts in the pool.
+//! inline with a small budget. A read that exhausts the budget restarts in the pool. A read that is
+//! known to exceed the budget starts in the pool.
 //!
 //! The size of a response is not known in advance either. All responses share one [`MemoryQuota`].
-//! A read that cannot reserve enough memory releases its reservation, waits for a larger one and
-//! restarts.
+//! A read that cannot reserve enough memory releases its reservation, waits for a larger
+//! reservation and restarts.
 //!
-//! A read in the pool is aborted when its client cancels the request or its deadline passes.
+//! A read in the pool is aborted when the client cancels the request or the deadline passes.
 
 use std::{
     sync::{Arc, Weak},
@@ -27,7 +27,8 @@ use storage::Error;
 use tokio::sync::oneshot;
 use types::{RegionError, limits};
 
-/// The number of cursor steps between checks for cancellation and timeout. This takes about 250 µs.
+/// The number of cursor steps between checks for cancellation and timeout. This many steps take
+/// about 250 µs.
 const STEPS_PER_CHECK: u64 = 1024;
 
 /// Responses of at least this many bytes are sent from the large-request pool, so that they do not
@@ -52,8 +53,8 @@ pub(crate) struct ReadBudget<'a> {
 }
 
 impl ReadBudget<'_> {
-    /// Checks that the read may continue and grows its memory reservation to a total of `bytes`.
-    /// Used for computation that does not go through the meter.
+    /// Checks that the read may continue, and grows its memory reservation to a total of `bytes`.
+    /// Call this method during computation that the meter does not track.
     ///
     /// # Errors
     /// Returns `Interrupted` if the read must stop. The read must propagate this error.
@@ -99,8 +100,8 @@ impl PoolReadControl {
 enum PoolOutcome<T, R> {
     /// The read succeeded or failed.
     Done(Result<T, Error>),
-    /// The read exceeded its memory reservation. The closure is returned so that it can be
-    /// restarted.
+    /// The read could not grow its memory reservation. Contains the read's closure, so that the
+    /// caller can restart the read.
     OutOfQuota(R),
 }
 
@@ -134,12 +135,12 @@ impl Reads {
         self.pool.stop();
     }
 
-    /// Runs `read`, which costs at least `steps` cursor steps, and returns its result with the
-    /// response's memory reservation. `read` may be called several times.
+    /// Runs `read` and returns its result with the response's memory reservation. `steps` is a
+    /// lower bound on the cost in cursor steps. `read` may be called several times.
     ///
     /// # Errors
-    /// Returns any error from `read`. Also fails if the read exceeds `timeout`, if it cannot
-    /// reserve memory within that time, or if the pool's queue is full.
+    /// Returns any error from `read`. Also fails if the read exceeds `timeout`, if no memory
+    /// becomes available within `timeout`, or if the pool's queue is full.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         steps: usize,
@@ -179,8 +180,8 @@ impl Reads {
         self.clock.monotonic() + timeout
     }
 
-    /// Waits for a new reservation for a response that was abandoned after growing to `bytes` (see
-    /// [`MemoryQuota::wait`]).
+    /// Waits for a new reservation after a read ran out of quota. `bytes` is the size that the read
+    /// failed to reserve (see [`MemoryQuota::wait`]).
     ///
     /// # Errors
     /// Returns an error if the deadline passes first, or if the response can never fit in the
@@ -207,7 +208,8 @@ impl Reads {
     {
         let (result_tx, result_rx) = oneshot::channel();
         let mut pending = Some((read, result_tx));
-        // Dropped together with this future, which tells the pool that the request was cancelled.
+        // The pool keeps a weak reference to this token. If this future is dropped, the pool sees
+        // that the token is gone and treats the request as cancelled.
         let client_alive = Arc::new(());
         let (client, clock) = (Arc::downgrade(&client_alive), Arc::clone(&self.clock));
         let growth = growth.clone();
@@ -240,7 +242,7 @@ impl Reads {
                 },
                 result => PoolOutcome::Done(result),
             };
-            // The request may have been cancelled.
+            // Sending fails if the request has been cancelled, and the outcome is then discarded.
             let _ = result_tx.send(outcome);
             Outcome::Done
         };
@@ -267,8 +269,8 @@ impl Reads {
     }
 }
 
-/// Pairs a read's result with its memory reservation. A large result first moves the task to the
-/// large-request pool, because encoding it is slow.
+/// Pairs a read's result with its memory reservation. If the result is large, first moves the task
+/// to the large-request pool, because encoding a large response is slow.
 async fn finish_read<T>(
     result: Result<T, Error>,
     held: Reservation,
@@ -277,7 +279,7 @@ async fn finish_read<T>(
     result.map(|found| (found, held))
 }
 
-/// Moves the task to the large-request pool if a response of `bytes` bytes counts as large.
+/// Moves the task to the large-request pool if `bytes` is at least [`LARGE_RESPONSE_BYTES`].
 pub(crate) async fn offload_if_large(bytes: usize) {
     if LARGE_RESPONSE_BYTES <= bytes {
         runtime::offload::enter_heavy().await;

@@ -37,8 +37,7 @@ pub(crate) struct StoreData {
 }
 
 impl StoreData {
-    /// Opens the store's data. A new store is first assigned an identity, either as the cluster's
-    /// first store or as an additional one.
+    /// Opens the store's data. If the store is new, first allocates its identity.
     ///
     /// # Errors
     /// Returns an error if the directory is locked, is corrupt, has a newer format, or belongs to
@@ -96,8 +95,8 @@ fn store_dir(config: &Config, nth: usize) -> PathBuf {
     config.node.data_dir.join(format!("store-{}", nth + 1))
 }
 
-/// Returns the state of the cluster that store `nth` is about to join. The first store of an empty
-/// cluster chooses the API mode here.
+/// Returns the state of the cluster that store `nth` is about to join. If the cluster has no API
+/// mode yet, proposes the store's configured mode.
 ///
 /// # Errors
 /// Returns an error if the scheduler does not respond, or if the store's configured API mode
@@ -115,8 +114,8 @@ pub(crate) async fn agree_on_api_mode(
             Ok::<_, StartError>(data_dir::read_identity(&*fs, &path).ok().flatten())
         });
         if found.await?.is_some_and(|found| found.cluster_id != cluster.cluster_id) {
-            // A store from another cluster must not choose this cluster's API mode. The mismatch is
-            // reported later, when its directory is opened.
+            // A store from another cluster must not choose this cluster's API mode. The cluster ID
+            // mismatch is reported later, when the store's data directory is opened.
             return Ok(cluster);
         }
     }
@@ -148,11 +147,11 @@ fn create_dir_error(path: &Path, error: std::io::Error) -> raftstore::Error {
     })
 }
 
-/// The maximum memtable size. Larger memtables are slower, because every step of a lookup misses
+/// The maximum memtable size. Larger memtables are slower, because most steps of a lookup then miss
 /// the CPU caches.
 const MEMTABLE_BYTES_MAX: u64 = 32 << 20;
 
-/// A memtable is limited to 1/64 of the disk's capacity. Its data takes up disk space twice, in the
+/// A memtable is limited to 1/64 of the disk's capacity. A memtable's data is on disk twice, in the
 /// WAL and in the flushed SST, so a small disk needs small memtables.
 const MEMTABLES_PER_DISK: u64 = 64;
 const MEMTABLE_BYTES_MIN: u64 = 1 << 20;
@@ -160,7 +159,8 @@ const MEMTABLE_BYTES_MIN: u64 = 1 << 20;
 /// Returns the memtable size for a memory budget of `memory_bytes` and a disk of `capacity` bytes.
 /// A capacity of 0 means unknown.
 fn memtable_bytes(memory_bytes: u64, capacity: u64) -> u64 {
-    // Each memtable can exist twice: one that is being filled and one that is being flushed.
+    // Memtables get half of the budget, and two can exist at once: the active memtable and one that
+    // is being flushed.
     let limit = (memory_bytes / 4).min(MEMTABLE_BYTES_MAX);
     match capacity / MEMTABLES_PER_DISK {
         0 => limit,
@@ -219,9 +219,9 @@ async fn open_engine(
     Ok((engine, found.ident, Some(dir)))
 }
 
-/// Allocates an identity for a new store and persists it in the empty engine. The cluster's first
-/// store also creates the initial regions. Other stores start empty and receive replicas from the
-/// scheduler.
+/// Allocates an identity for a new store and persists the identity in the empty engine. The
+/// cluster's first store also creates the initial regions. Other stores start empty, and the
+/// scheduler later moves replicas to them.
 async fn new_identity(
     engine: &dyn Engine,
     scheduler: &SchedulerClient,
@@ -270,8 +270,9 @@ async fn identity_for_new_dir(
     dir: &Path,
 ) -> Result<StoreIdent, StartError> {
     Ok(match identity::load(engine)? {
-        // Either initialization was interrupted just before its last step, or the FORMAT file was
-        // removed. Never reinitialize an engine that may contain data.
+        // The engine already has an identity. Either initialization was interrupted before it wrote
+        // the FORMAT file, or the file was removed. Never reinitialize an engine that may contain
+        // data.
         Some(found)
             if found.ident.cluster_id == cluster.cluster_id && found.ident.api == cluster.api =>
         {

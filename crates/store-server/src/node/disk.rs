@@ -1,9 +1,9 @@
-//! Tracks a store's free disk space and decides which writes it can accept.
+//! Tracks a store's free disk space and decides which writes the store can accept.
 //!
 //! The engine reserves some free space for itself ([`Engine::headroom`]), because a compaction
 //! writes its output before it deletes its input. Writes that add data must leave
-//! `limits::DISK_RESERVE_BYTES` free on top of that headroom. Deletions and writes that finish a
-//! transaction only have to leave `limits::DISK_LAST_RESERVE_BYTES` free.
+//! `limits::DISK_RESERVE_BYTES` free on top of that headroom. Deletions, commits and rollbacks only
+//! have to leave `limits::DISK_LAST_RESERVE_BYTES` free.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,12 +16,12 @@ use types::limits;
 
 pub(crate) use runtime::real::disk_space as space;
 
-/// An upper bound on any engine's headroom. With more free space than this, the engine is not
-/// queried.
+/// An upper bound on any engine's headroom. If at least this much space is free, the headroom is
+/// treated as zero and the engine is not queried.
 const HEADROOM_MAX: u64 = 4 << 30;
 
-/// The extra free space required before a store resumes accepting writes. This prevents flapping at
-/// a threshold.
+/// The extra free space required before a store resumes accepting writes. The margin prevents
+/// flapping when the free space is close to a threshold.
 const HYSTERESIS_BYTES: u64 = limits::DISK_RESERVE_BYTES / 8;
 
 /// Returns a callback that checks the free space on the disk that holds `path`. The callback logs

@@ -46,8 +46,8 @@ pub(super) struct StoreEvents {
     unreported: Unreported,
     /// Limits the number of concurrent region lookups.
     lookups: Arc<Semaphore>,
-    /// Set once the store is running. Region reports that arrive earlier are dropped and requested
-    /// again.
+    /// The event handlers, set once the store is running. Region reports that arrive before then
+    /// are dropped, and `connect` requests them again.
     receivers: OnceLock<Receivers>,
     /// The outcome of the leader transfers during graceful shutdown.
     handed_over: watch::Sender<Option<Outcome>>,
@@ -101,7 +101,7 @@ impl Events for StoreEvents {
         let scheduler = self.scheduler.clone();
         self.runtime.spawn(async move {
             if let Err(error) = scheduler.report_batch_split(&regions).await {
-                // The regions' next heartbeats carry the same information.
+                // No retry is needed, because the regions' next heartbeats also report the split.
                 tracing::debug!(%error, "failed to report split to scheduler");
             }
             drop(report);
@@ -166,7 +166,7 @@ impl StoreEvents {
         let resolver = Resolver::new(storage.clone(), scheduler.clone(), process.clock.clone());
         let _ =
             self.receivers.set(Receivers { heartbeats, operators, resolver, raft: raft.clone() });
-        // Reports sent before this point were dropped, so request them again.
+        // Region reports were dropped until `receivers` was set, so request them again.
         raft.report_all();
         transfer
     }

@@ -1,11 +1,11 @@
 //! A file system wrapper that skips or delays the Raft log's fsyncs.
 //!
 //! With `storage.sync = "os"`, fsyncs are skipped, and a write counts as durable once it has been
-//! handed to the operating system. This is meant for development. A power loss can lose the last
-//! few seconds of writes, but a killed process loses nothing.
+//! handed to the operating system. This mode is meant for development. A power loss can lose the
+//! last few seconds of writes, but killing the process loses nothing.
 //!
 //! With `raftstore.test-sync-delay`, each fsync is delayed to simulate a slower disk. Benchmarks
-//! use this to show how results depend on the disk latency of a machine.
+//! use this setting to show how their results depend on disk latency.
 
 use std::{
     io,

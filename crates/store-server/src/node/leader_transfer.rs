@@ -24,26 +24,26 @@ use crate::scheduler_client::heartbeats::Heartbeats;
 pub(crate) struct Outcome {
     /// The number of regions whose leader moved to another store.
     pub(crate) gone: usize,
-    /// The number of regions that no other peer could take over.
+    /// The number of regions whose leader could not be transferred.
     pub(crate) stayed: usize,
 }
 
 /// Transfers a store's leaders before it shuts down.
 #[derive(Debug)]
 pub(crate) struct LeaderTransfer {
-    /// Used to report the store as busy once `is_stopping` is set.
+    /// Sends an immediate store heartbeat after `is_stopping` is set, to report the store as busy.
     pub(crate) heartbeats: Heartbeats,
     pub(crate) is_stopping: Arc<AtomicBool>,
-    /// Receives the outcome from the raftstore when it has finished.
+    /// Receives the outcome once the raftstore has finished the transfers.
     pub(crate) outcome: watch::Receiver<Option<Outcome>>,
     /// The maximum time to wait for the transfers.
     pub(crate) within: Duration,
 }
 
 impl LeaderTransfer {
-    /// Transfers this store's leaders while it continues to serve requests. `stopping` lists the
-    /// stores that are shutting down, including this one. Does nothing if no region has a peer on
-    /// any other store.
+    /// Transfers this store's leaders while the store continues to serve requests. `stopping` lists
+    /// the stores that are shutting down, including this store. Does nothing if none of the led
+    /// regions has a peer on a store that keeps running.
     pub(crate) async fn run(&self, raft: &RaftHandle, stopping: Vec<StoreId>) {
         let views = raft.views().all();
         let led = views.iter().filter(|view| view.is_leader());

@@ -1,8 +1,8 @@
 //! Logs when a store gains or loses leadership of a region.
 //!
-//! A restart or failover can cause thousands of changes per second, so logging is rate limited. The
-//! first few changes in each period are logged individually, and the rest are summarized as a
-//! count.
+//! A restart or failover can cause thousands of leader changes per second, so logging is rate
+//! limited. The first few changes in each period are logged individually, and the rest are
+//! summarized as a count.
 
 use std::{
     collections::HashMap,
@@ -14,7 +14,8 @@ use raftstore::RegionReport;
 use runtime::Clock;
 use types::{RegionId, StoreId};
 
-/// The maximum number of gains, and of losses, that are logged individually per [`PERIOD`].
+/// The maximum number of leadership changes that are logged individually per [`PERIOD`]. Gains and
+/// losses are counted separately.
 const LOGGED_PER_PERIOD: usize = 16;
 
 /// The length of a rate limit period.
@@ -36,7 +37,7 @@ struct LeaderState {
     lost: RateLimiter,
 }
 
-/// The rate limiter for one kind of change.
+/// The log rate limiter for either leadership gains or leadership losses.
 #[derive(Debug, Default)]
 struct RateLimiter {
     /// The start of the current period. `count` is the number of changes since then.
@@ -44,7 +45,7 @@ struct RateLimiter {
     count: usize,
 }
 
-/// What to log for a change.
+/// What to log for a leadership change.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct LogDecision {
     /// The number of changes in the previous period that were not logged individually.
@@ -103,8 +104,8 @@ impl LeaderState {
     }
 
     fn lose(&mut self, region: RegionId, now: Duration) -> LogDecision {
-        // Skip a region that was led too briefly to send a report, because its gain was never
-        // logged.
+        // If the leadership ended before the region sent a report, the gain was never logged. Do
+        // not log the loss either.
         let was_tracked = self.terms.remove(&region).is_some();
         self.lost.record(was_tracked, now)
     }

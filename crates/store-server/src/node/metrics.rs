@@ -56,8 +56,8 @@ impl Collector for StoreHealth {
                 (engine_labels("write_stall_max"), stalls.longest.as_micros() as f64),
             ],
         )?;
-        // Export a gauge, because a counter would get a `_total` suffix that TiKV's name does not
-        // have.
+        // Export this counter as a gauge. The encoder appends `_total` to counter names, and the
+        // name would then differ from TiKV's.
         gauges(
             &mut encoder,
             "tikv_engine_stall_micro_seconds",

@@ -41,8 +41,8 @@ use crate::{
     workers::{expiry, mvcc_gc, seen_ts},
 };
 
-/// How long startup waits for the store to lead its single-replica regions before it reports ready
-/// anyway, and the maximum number of regions that it waits for.
+/// Startup waits for the store to become the leader of its single-replica regions. These constants
+/// limit the duration of the wait and the number of regions to wait for.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_WAIT_REGIONS: usize = 16;
 
@@ -62,7 +62,7 @@ pub struct StoreNode {
 
 impl StoreNode {
     /// Starts the `nth` store of this process (counting from 0) and spawns its background tasks
-    /// into `tasks`. No socket is opened for a listen address that is empty.
+    /// into `tasks`. An empty listen address disables the corresponding port.
     pub async fn start(
         config: &Arc<Config>,
         nth: usize,
@@ -82,8 +82,8 @@ impl StoreNode {
         let (cluster_id, store_id) = (data.ident.cluster_id, data.ident.store_id);
         let meta = store_meta(config, store_id, addr, status_addr, start_timestamp_s).await;
 
-        // The scheduler calls the store back during registration, so the port must be open before
-        // then.
+        // Open the port before registering, because the scheduler calls the store back during
+        // registration.
         let start = Rng::from_entropy().u64();
         let gate = StoreGate::new(PresenceService { cluster_id, store_id, start });
         if let Some(listener) = listener {
@@ -143,8 +143,8 @@ impl StoreNode {
         self.addr
     }
 
-    /// Returns the advertised address for clients and other stores, or `None` if the store has no
-    /// gRPC port.
+    /// Returns the address that the store advertises to clients and other stores, or `None` if the
+    /// store has no gRPC port.
     pub fn address(&self) -> Option<String> {
         self.addr.map(|_| self.address.clone())
     }
@@ -160,26 +160,26 @@ impl StoreNode {
     }
 
     /// Transfers this store's leaders to other stores, while continuing to serve requests.
-    /// `stopping` lists the stores of this process, which are not used as targets.
+    /// `stopping` lists all stores of this process. They are excluded as transfer targets.
     pub async fn transfer_leaders(&self, stopping: Vec<StoreId>) {
         self.leader_transfer.run(self.storage.raft(), stopping).await;
     }
 
-    /// Closes the Raft streams to and from other stores, which would otherwise stay open forever.
-    /// Proposals made after this call get no response.
+    /// Closes the Raft streams to and from other stores. The streams never end on their own, and
+    /// would block shutdown. Proposals made after this call get no response.
     pub fn disconnect(&self) {
         self.transport.stop();
     }
 
-    /// Responds to pending requests and stops the store. Blocks until it has stopped.
+    /// Responds to pending requests and stops the store. Blocks until the store has stopped.
     pub fn stop(self) {
         self.reads.stop();
         self.storage.shutdown();
     }
 }
 
-/// Waits until this store leads the regions that have no replica on any other store, and the
-/// scheduler knows about it. Clients can then use these regions as soon as the store reports ready.
+/// Waits until this store leads its single-replica regions and the scheduler has learned of the new
+/// leaders. Clients can then use these regions as soon as the store reports ready.
 async fn wait_for_leaders(raft: &RaftHandle, scheduler: &SchedulerClient, store_id: StoreId) {
     let mut views = raft.views().all();
     views.retain(|view| view.region.peers.iter().all(|peer| peer.store_id == store_id));
@@ -251,8 +251,8 @@ impl Context<'_> {
     }
 }
 
-/// Applies the cluster's API mode to the authorization roles, and returns a configuration that uses
-/// it.
+/// Passes the cluster's API mode to the authorizer, and returns `config` with `storage.api` set to
+/// that mode.
 fn adopt_api_mode(config: &Arc<Config>, process: &Process, api: ApiMode) -> Arc<Config> {
     let mut config = Arc::clone(config);
     if config.storage.api != api {

@@ -10,9 +10,9 @@
 //!      └──────────── on_step ◀── operator steps ◀──────────────────┘
 //! ```
 //!
-//! Invariant: the latest state of each region led by this store is known to the scheduler, is
-//! queued here, or will be reported again through `resend`. `resend` is called after each
-//! reconnect, because the old stream may have lost reports, and after the queue has overflowed.
+//! Invariant: for each region that this store leads, the latest state has reached the scheduler, is
+//! queued here, or will be reported again through `resend`. `resend` is called whenever reports may
+//! have been lost: after a reconnect, and after the queue has overflowed.
 
 use std::{
     collections::BTreeMap,
@@ -44,7 +44,8 @@ const STORE_RETRY: Duration = Duration::from_secs(1);
 
 /// The data sources and callbacks that the heartbeat task needs from its store.
 pub(crate) struct Reporting {
-    /// Notified when the scheduler no longer knows this store, so that it registers again.
+    /// Notified when the scheduler has no record of this store. The registrar then registers the
+    /// store again.
     pub(crate) reregister: Arc<Notify>,
     /// The store's metadata.
     pub(crate) store: StoreMeta,
@@ -58,12 +59,13 @@ pub(crate) struct Reporting {
     pub(crate) store_report: Box<dyn Fn() -> StoreReport + Send + Sync>,
     /// Returns the store's resolved timestamp, or zero if it is unknown.
     pub(crate) resolved_ts: Box<dyn Fn() -> TimeStamp + Send + Sync>,
-    /// The interval at which the resolved timestamp advances. Zero disables reporting it.
+    /// The interval at which the resolved timestamp advances. If zero, the resolved timestamp is
+    /// not reported.
     pub(crate) resolve_interval: Duration,
     /// Requests a new report from every region that this store leads. Must not block.
     pub(crate) resend: Box<dyn Fn() + Send + Sync>,
-    /// Handles an operator step. Must not block. It may ignore the step, because the scheduler
-    /// resends it.
+    /// Handles an operator step. Must not block. The callback may drop a step, because the
+    /// scheduler resends unfinished steps.
     pub(crate) on_step: Box<dyn Fn(DispatchedStep) + Send + Sync>,
 }
 
@@ -86,8 +88,8 @@ struct ReportQueue {
 #[derive(Debug, Default)]
 struct Reports {
     newest: BTreeMap<RegionId, RegionReport>,
-    /// The region whose report was dequeued last. Regions are served round-robin from here, so that
-    /// none starves.
+    /// The region whose report was dequeued last. Dequeuing continues round-robin from this region,
+    /// so that no region starves.
     last_taken: RegionId,
     /// Whether reports were dropped because the queue was full.
     has_dropped: bool,
@@ -161,7 +163,7 @@ impl ReportQueue {
     fn begin_stream(&self) -> u64 {
         let mut reports = self.lock();
         reports.stream += 1;
-        // Wake the previous stream so that it sees that it has been replaced.
+        // Wake the previous stream, so that it notices the replacement and ends.
         self.changed.notify_one();
         reports.stream
     }
@@ -246,8 +248,8 @@ impl Reporter {
     }
 
     /// Reports the highest IDs and timestamps that this store has seen, and checks that the store
-    /// is still registered. This precedes any heartbeat, because a scheduler restored from an old
-    /// backup may have lost both.
+    /// is still registered. Runs before any heartbeat is sent, because a scheduler that was
+    /// restored from an old backup may have lost the high-water marks or the registration.
     async fn introduce(&self) -> Result<()> {
         // Check that the scheduler is reachable before doing the expensive scan of all regions.
         self.scheduler.is_bootstrapped().await?;
@@ -261,17 +263,18 @@ impl Reporter {
         match self.scheduler.store_address(id).await {
             Err(error) if error.code != Code::InvalidRequest => Err(error),
             Ok(address) if !address.is_empty() => Ok(()),
-            // The scheduler does not know the store. A rebuilt scheduler may also know the store's
-            // ID but not its address.
+            // The scheduler has no record of the store. A rebuilt scheduler may instead have a
+            // record without an address.
             _ => {
                 self.reporting.reregister.notify_one();
-                let message = "store {id} is unknown to the scheduler, registering again";
+                let message = format!("store {id} is unknown to the scheduler, registering again");
                 Err(SchedulerError::new(Code::SchedulerUnreachable, message))
             }
         }
     }
 
-    /// Handles the scheduler's responses until the stream ends. Returns the reason that it ended.
+    /// Handles the scheduler's responses until the stream ends. Returns the error that ended the
+    /// stream.
     async fn handle_responses(
         &self,
         mut responses: BoxStream<pdpb::RegionHeartbeatResponse>,
@@ -288,7 +291,8 @@ impl Reporter {
             let region = response.region_id;
             match check(response.header.as_ref()) {
                 Err(error) if error.code() == Code::StoreRemoved => return error.into(),
-                // The error concerns only one report, which later reports supersede.
+                // Keep the stream open. The error concerns only one report, and the region's next
+                // report replaces it.
                 Err(error) => {
                     tracing::debug!(region, %error, "scheduler rejected region heartbeat")
                 }
@@ -334,8 +338,8 @@ impl Reporter {
         if reporting.resolve_interval.is_zero() {
             return std::future::pending().await;
         }
-        // Start from zero on each stream, because a new scheduler leader has no resolved
-        // timestamps.
+        // Reset `last_reported` for each stream, because a new scheduler leader starts without
+        // resolved timestamps.
         let (mut last_reported, mut ticks) =
             (TimeStamp::ZERO, timer::ticks(reporting.resolve_interval));
         loop {
@@ -347,7 +351,7 @@ impl Reporter {
             match self.scheduler.report_resolved(reporting.store.id, ts).await {
                 Ok(()) => last_reported = ts,
                 Err(error) if error.code == Code::Unsupported => std::future::pending().await,
-                // The next tick sends a newer value.
+                // No retry is needed, because the next tick sends the latest timestamp.
                 Err(error) => {
                     tracing::debug!(%error, "failed to report resolved timestamp")
                 }
@@ -356,23 +360,23 @@ impl Reporter {
     }
 }
 
-/// Builds the first message of a stream, which identifies the store before any region is reported.
-/// If the stream ends, the scheduler then knows which store may be down. A scheduler that does not
-/// support greetings rejects this one message and keeps the stream open.
+/// Builds the first message of a heartbeat stream. The message identifies the store and contains no
+/// region. If the stream later breaks, the scheduler knows which store may be down. An older
+/// scheduler rejects this message but keeps the stream open.
 fn greeting(store: StoreId) -> pdpb::RegionHeartbeatRequest {
     let leader = Some(metapb::Peer { store_id: store.0, ..metapb::Peer::default() });
     pdpb::RegionHeartbeatRequest { leader, ..pdpb::RegionHeartbeatRequest::default() }
 }
 
 impl Drop for Reporter {
-    /// Ends the current stream. The connection would otherwise keep the stream alive, and with it a
-    /// reference to the store's data.
+    /// Ends the current heartbeat stream. Without this call, the connection would keep the stream
+    /// alive, and the stream holds a reference to the store's data.
     fn drop(&mut self) {
         self.queue.begin_stream();
     }
 }
 
-/// Returns a stream of queued reports, which ends when a newer stream replaces it.
+/// Returns a stream of queued reports. The stream ends when a newer stream replaces it.
 fn reports(
     queue: Arc<ReportQueue>,
     reporting: Arc<Reporting>,

@@ -1,10 +1,18 @@
-//! A store's client for the scheduler. It covers registration, ID allocation, the key mode and
-//! heartbeats.
+//! A store's client for the scheduler. It covers registration, ID allocation, timestamps, the key
+//! mode and heartbeats.
 //!
 //! [`SchedulerClient::Local`] calls a scheduler in the same process directly, and
-//! [`SchedulerClient::Remote`] calls it over gRPC like any other client. Serving data never waits
-//! for the scheduler, with one exception: the first write to an API v1 cluster, which pins the key
-//! mode.
+//! [`SchedulerClient::Remote`] calls the scheduler over gRPC like any other client.
+//!
+//! Most reads and writes do not involve the scheduler. The main exceptions are:
+//!
+//! - A store's first write in an API v1 cluster, which pins the key mode.
+//! - Transactional requests that need a fresh timestamp, either to validate the request's timestamp
+//!   or to sync `max_ts` after a leader change.
+//! - Requests from restricted callers, for which `kv/txn/guard.rs` fetches timestamps and looks up
+//!   regions and stores.
+//! - Lock waits, which look up the deadlock detector and the region of the lock's primary.
+//! - Splits, which need IDs for the new regions.
 //!
 //! This file contains the individual calls. Background work is in the submodules: `heartbeats.rs`
 //! sends heartbeats, `operators.rs` executes operator steps, and `registration.rs` registers the
@@ -124,15 +132,15 @@ type Result<T, E = SchedulerError> = std::result::Result<T, E>;
 
 /// Calls a PD RPC on the local or remote scheduler. Fills in the request header, and returns early
 /// if the response header contains an error.
-macro_rules! ask {
-    ($placement:ident.$call:ident($request:expr)) => {
-        match &$placement.leader_client()? {
+macro_rules! call_pd {
+    ($client:ident.$call:ident($request:expr)) => {
+        match &$client.leader_client()? {
             SchedulerClient::Local(local) => {
                 let mut request = $request;
                 request.header = local.header.clone();
-                let answer = local.pd.$call(request).await?;
-                check(answer.header.as_ref())?;
-                answer
+                let response = local.pd.$call(request).await?;
+                check(response.header.as_ref())?;
+                response
             }
             SchedulerClient::Remote(scheduler) => scheduler.$call($request).await?,
         }
@@ -140,7 +148,7 @@ macro_rules! ask {
 }
 
 impl SchedulerClient {
-    /// Creates a client for the scheduler at `endpoints`. It connects on first use.
+    /// Creates a client for the scheduler at `endpoints`. The client connects on first use.
     ///
     /// # Errors
     /// Returns an error if an endpoint is not a valid address.
@@ -157,8 +165,8 @@ impl SchedulerClient {
         }
     }
 
-    /// Returns the client to use for reaching the scheduler leader. If the local scheduler member
-    /// is not the leader, this is a remote client for the other members.
+    /// Returns a client that can reach the scheduler leader. If the local scheduler member is not
+    /// the leader, returns a remote client for the other members.
     pub(super) fn leader_client(&self) -> Result<SchedulerClient> {
         let SchedulerClient::Local(local) = self else { return Ok(self.clone()) };
         if !matches!(local.scheduler.check_leader(), Err(scheduler::Error::NotLeader { .. })) {
@@ -168,8 +176,8 @@ impl SchedulerClient {
             return Ok(SchedulerClient::Remote(Arc::clone(others)));
         }
         let (addresses, security) = ((local.addresses)(), local.security.clone());
-        // Pin the cluster ID, because another cluster may be using the old address of a member that
-        // has moved.
+        // Pin the cluster ID. If a member has moved, a scheduler of another cluster may now be
+        // listening at its old address.
         let others = Scheduler::with_security(addresses, TIMEOUT, security)?;
         let others = Arc::new(others.of_cluster(local.cluster_id));
         Ok(SchedulerClient::Remote(Arc::clone(local.remote.get_or_init(|| others))))
@@ -196,8 +204,8 @@ impl SchedulerClient {
         })
     }
 
-    /// Proposes `wanted` as the API mode of an empty cluster. Returns the mode that the cluster has
-    /// chosen.
+    /// Proposes `requested` as the API mode of an empty cluster. Returns the mode that the cluster
+    /// has chosen.
     pub(crate) async fn choose_api_mode(&self, wanted: ApiMode) -> Result<ApiMode> {
         let wanted = convert::api_mode_to_proto(wanted).into();
         let mut request = internal::ChooseApiModeRequest { cluster_id: 0, wanted };
@@ -214,20 +222,20 @@ impl SchedulerClient {
     /// Returns true if the cluster has been bootstrapped with its first store.
     pub(crate) async fn is_bootstrapped(&self) -> Result<bool> {
         let request = pdpb::IsBootstrappedRequest { header: None };
-        Ok(ask!(self.is_bootstrapped(request)).bootstrapped)
+        Ok(call_pd!(self.is_bootstrapped(request)).bootstrapped)
     }
 
     /// Allocates a unique ID.
     pub(crate) async fn alloc_id(&self) -> Result<u64> {
-        Ok(ask!(self.alloc_id(pdpb::AllocIdRequest { header: None, count: 1 })).id)
+        Ok(call_pd!(self.alloc_id(pdpb::AllocIdRequest { header: None, count: 1 })).id)
     }
 
-    /// Bootstraps the cluster with `store` as its first store. Returns false if another store
-    /// bootstrapped it first.
+    /// Bootstraps the cluster with `store` as its first store. Returns false if another store has
+    /// already bootstrapped the cluster.
     ///
-    /// PD's request can carry only one region, which covers all keys. Multiple initial regions are
-    /// therefore reported as a split. If that report fails, the scheduler learns about them from
-    /// their leaders' heartbeats.
+    /// PD's `Bootstrap` request can carry only one region, and that region must cover all keys.
+    /// Multiple initial regions are therefore reported afterwards as a split. If the split report
+    /// fails, the scheduler learns of the regions from their heartbeats.
     pub(crate) async fn bootstrap(&self, store: &StoreMeta, regions: &[Region]) -> Result<bool> {
         let region = match regions {
             [region] => Some(region),
@@ -239,7 +247,7 @@ impl SchedulerClient {
             region: region.map(convert::region_to_proto),
         };
         let result: Result<()> = async {
-            ask!(self.bootstrap(request));
+            call_pd!(self.bootstrap(request));
             Ok(())
         }
         .await;
@@ -256,7 +264,7 @@ impl SchedulerClient {
     /// Registers `store`, or updates its address.
     pub(crate) async fn put_store(&self, store: &StoreMeta) -> Result<()> {
         let store = Some(store_to_proto(store));
-        ask!(self.put_store(pdpb::PutStoreRequest { header: None, store }));
+        call_pd!(self.put_store(pdpb::PutStoreRequest { header: None, store }));
         Ok(())
     }
 
@@ -270,7 +278,7 @@ impl SchedulerClient {
                 local.internal.report_seen(request).await?;
             }
             SchedulerClient::Remote(scheduler) => match scheduler.report_seen(request).await {
-                // The scheduler is a PD, or a first-release scheduler.
+                // PD and the first release of this scheduler do not implement the RPC.
                 Err(error) if error.code() == Code::Unsupported => {}
                 reported => drop(reported?),
             },
@@ -284,7 +292,7 @@ impl SchedulerClient {
     /// Returns `StoreRemoved` if the store is a tombstone, and `InvalidRequest` if there is no such
     /// store.
     pub(crate) async fn store_address(&self, id: StoreId) -> Result<String> {
-        let response = ask!(self.get_store(pdpb::GetStoreRequest { header: None, store_id: id.0 }));
+        let response = call_pd!(self.get_store(pdpb::GetStoreRequest { header: None, store_id: id.0 }));
         let store = response.store.unwrap_or_default();
         if store.state() == metapb::StoreState::Tombstone {
             let message = format!("store {id} was removed from the cluster");
@@ -306,7 +314,7 @@ impl SchedulerClient {
     async fn get_region_by_id(&self, id: RegionId) -> Result<pdpb::GetRegionResponse> {
         let (region_id, need_buckets) = (id.0, false);
         let request = pdpb::GetRegionByIdRequest { header: None, region_id, need_buckets };
-        Ok(ask!(self.get_region_by_id(request)))
+        Ok(call_pd!(self.get_region_by_id(request)))
     }
 
     /// Fetches the scheduler's record of the region that contains `stored_key`, with its leader.
@@ -315,25 +323,25 @@ impl SchedulerClient {
         stored_key: types::Bytes,
     ) -> Result<pdpb::GetRegionResponse> {
         let request = pdpb::GetRegionRequest { region_key: stored_key, ..Default::default() };
-        Ok(ask!(self.get_region(request)))
+        Ok(call_pd!(self.get_region(request)))
     }
 
     /// Returns the ID and address of every store that is not a tombstone.
     pub async fn stores(&self) -> Result<Vec<(StoreId, String)>> {
         let request = pdpb::GetAllStoresRequest { header: None, exclude_tombstone_stores: true };
-        let stores = ask!(self.get_all_stores(request)).stores;
+        let stores = call_pd!(self.get_all_stores(request)).stores;
         Ok(stores.into_iter().map(|store| (StoreId(store.id), store.address)).collect())
     }
 
     /// Returns the store that leads the first region, according to the scheduler.
     pub(crate) async fn first_leader(&self) -> Result<Option<StoreId>> {
         let request = pdpb::GetRegionRequest::default();
-        let response = ask!(self.get_region(request));
+        let response = call_pd!(self.get_region(request));
         Ok(client::wire::leader(response.leader.as_ref()))
     }
 
     /// Allocates region and peer IDs for `count` new regions to be split from `region`. Each new
-    /// region gets as many peers as `region` has.
+    /// region gets the same number of peers as `region`.
     pub(crate) async fn ask_batch_split(
         &self,
         region: &Region,
@@ -348,14 +356,14 @@ impl SchedulerClient {
             region: RegionId(ids.new_region_id),
             peers: ids.new_peer_ids.into_iter().map(PeerId).collect(),
         };
-        Ok(ask!(self.ask_batch_split(request)).ids.into_iter().map(ids).collect())
+        Ok(call_pd!(self.ask_batch_split(request)).ids.into_iter().map(ids).collect())
     }
 
-    /// Reports the regions that resulted from a split, in key order. Once this returns, clients can
-    /// look up all of them from the scheduler.
+    /// Reports the regions that resulted from a split, in key order. Once this call returns,
+    /// clients can look up all of these regions in the scheduler.
     pub(crate) async fn report_batch_split(&self, regions: &[Region]) -> Result<()> {
         let regions = regions.iter().map(convert::region_to_proto).collect();
-        ask!(self.report_batch_split(pdpb::ReportBatchSplitRequest { header: None, regions }));
+        call_pd!(self.report_batch_split(pdpb::ReportBatchSplitRequest { header: None, regions }));
         Ok(())
     }
 
@@ -377,20 +385,21 @@ impl SchedulerClient {
             applying_snap_count: report.applying_snapshots,
             ..pdpb::StoreStats::default()
         };
-        ask!(self.store_heartbeat(pdpb::StoreHeartbeatRequest {
+        call_pd!(self.store_heartbeat(pdpb::StoreHeartbeatRequest {
             stats: Some(stats),
             ..pdpb::StoreHeartbeatRequest::default()
         }));
         Ok(())
     }
 
-    /// Reports a store's resolved timestamp, up to which it knows all commits.
+    /// Reports a store's resolved timestamp. The store has applied all commits at or below this
+    /// timestamp.
     ///
     /// # Errors
-    /// Returns `Unsupported` if the scheduler is from the first release, which lacks this RPC.
+    /// Returns `Unsupported` if the scheduler is too old to implement this RPC.
     async fn report_resolved(&self, store: StoreId, ts: TimeStamp) -> Result<()> {
         let (store_id, min_resolved_ts) = (store.0, ts.0);
-        ask!(self.report_min_resolved_ts(pdpb::ReportMinResolvedTsRequest {
+        call_pd!(self.report_min_resolved_ts(pdpb::ReportMinResolvedTsRequest {
             header: None,
             store_id,
             min_resolved_ts,
@@ -419,16 +428,16 @@ impl SchedulerClient {
 
     /// Fetches a timestamp that is later than all timestamps issued so far.
     async fn timestamp_now(&self) -> Result<TimeStamp> {
-        match ask!(self.get_min_ts(pdpb::GetMinTsRequest { header: None })).timestamp {
+        match call_pd!(self.get_min_ts(pdpb::GetMinTsRequest { header: None })).timestamp {
             Some(ts) => Ok(TimeStamp(((ts.physical as u64) << LOGICAL_BITS) + ts.logical as u64)),
             None => Err(SchedulerError::new(Code::Bug, "scheduler response contains no timestamp")),
         }
     }
 
-    /// Fetches the GC safe point. No transaction may read below it.
+    /// Fetches the GC safe point. No transaction may read below the safe point.
     pub(crate) async fn gc_safe_point(&self) -> Result<TimeStamp> {
         let request = pdpb::GetGcSafePointRequest { header: None };
-        Ok(TimeStamp(ask!(self.get_gc_safe_point(request)).safe_point))
+        Ok(TimeStamp(call_pd!(self.get_gc_safe_point(request)).safe_point))
     }
 
     async fn request_key_mode_pin(&self, wanted: KeyMode) -> Result<KeyMode> {
@@ -454,7 +463,7 @@ fn api_mode(mode: i32) -> Result<ApiMode> {
     convert::api_mode(mode).ok_or_else(|| {
         SchedulerError::new(
             Code::ApiVersionMismatch,
-            "the cluster uses API mode {mode}, which this version does not support",
+            format!("the cluster uses API mode {mode}, which this version does not support"),
         )
     })
 }

@@ -1,8 +1,8 @@
-//! Executes the scheduler's operator steps. Also runs region splits, which need IDs from the
-//! scheduler.
+//! Executes the scheduler's operator steps. Also runs region splits, because a split needs IDs from
+//! the scheduler.
 //!
-//! This module never retries. The scheduler resends a step until a heartbeat shows its result, and
-//! the raftstore requests a split again at its next split check.
+//! This module never retries. The scheduler resends a step until a heartbeat shows that the step
+//! has finished, and the raftstore requests a split again at its next split check.
 
 use std::{
     collections::BTreeSet,
@@ -33,7 +33,7 @@ struct Inner {
     scheduler: SchedulerClient,
     admin: Admin,
     runtime: Handle,
-    /// The regions with a split in flight, which are waiting for IDs from the scheduler.
+    /// The regions whose split is waiting for IDs from the scheduler.
     splitting: Mutex<BTreeSet<RegionId>>,
 }
 

@@ -1,9 +1,10 @@
 //! Registers a store with the scheduler on each start, and periodically renews the registration.
 //!
 //! The store sends its ID, address, supported feature level and data incarnation
-//! ([`Registration`]). The scheduler verifies the address by calling the store back. Renewals tell
-//! the store when the cluster's feature level has been raised. The store stops if a renewal shows
-//! that another process has replaced it, and registers again if the scheduler no longer knows it.
+//! ([`Registration`]). The scheduler verifies the address by calling the store back. Renewal
+//! responses tell the store when the cluster's feature level has been raised. The store stops if a
+//! renewal shows that another process has taken over its store ID. If the scheduler has lost the
+//! store's record, the store registers again.
 //!
 //! If the scheduler does not support these RPCs, the store falls back to PD's `Bootstrap` and
 //! `PutStore`.
@@ -28,8 +29,9 @@ use types::{ApiMode, ClusterLevel, Code, FeatureLevel, Region, RegionEpoch};
 
 use super::{ClusterState, Result, SchedulerClient, StoreMeta, store_to_proto};
 
-/// The number of registration attempts while the scheduler cannot resolve the store's host name,
-/// and the delay between attempts. The wait is bounded because the name may be mistyped.
+/// The maximum number of registration attempts while the scheduler cannot resolve the store's host
+/// name, and the delay between attempts. The attempts are limited because the host name may be
+/// mistyped.
 const RESOLVE_ATTEMPTS: u32 = 30;
 const RESOLVE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -40,7 +42,7 @@ pub(crate) struct Registrar {
     engine: Arc<dyn Engine>,
     store: StoreMeta,
     api: ApiMode,
-    /// A random number that identifies this start of the store. The store returns it when the
+    /// A random nonce that identifies this run of the store. The store returns the nonce when the
     /// scheduler calls back.
     start: u64,
     state: Registration,
@@ -48,8 +50,8 @@ pub(crate) struct Registrar {
 }
 
 impl Registrar {
-    /// Registers the store, so that clients can find it before it starts serving. `start` is the
-    /// number that the store returns when the scheduler calls back.
+    /// Registers the store, so that clients can find the store as soon as it starts serving.
+    /// `start_nonce` is the random number that the store returns when the scheduler calls back.
     ///
     /// # Errors
     /// Returns an error if the scheduler rejects the store or does not respond, or if the store's
@@ -76,7 +78,8 @@ impl Registrar {
         let first_regions =
             if was_registered { Vec::new() } else { first_regions(&**engine, log)? };
         registrar.begin_incarnation().await?;
-        // The DNS record of a new machine may appear after its processes have started.
+        // Retry DNS failures, because a new machine's DNS record may appear only after the store
+        // has started.
         let mut attempt = 1;
         loop {
             match registrar.join(first_regions.clone()).await {
@@ -92,7 +95,7 @@ impl Registrar {
         }
     }
 
-    /// Returns a handle to the cluster's feature level, which renewals keep up to date.
+    /// Returns a handle to the cluster's feature level. Each renewal updates the level.
     pub(crate) fn level(&self) -> ClusterLevel {
         self.state.level().clone()
     }
@@ -124,8 +127,8 @@ impl Registrar {
                     process.stop(StopCause { code: error.code(), message: error.to_string() });
                     return;
                 }
-                // Other errors are not fatal here. The heartbeat task handles removal of the store,
-                // and older schedulers do not support renewals.
+                // Other errors are not fatal. If the store has been removed, the heartbeat task
+                // stops the process. An older scheduler does not support renewals at all.
                 Err(error) => {
                     tracing::debug!(%error, code = %error.code(), "failed to renew store registration");
                 }
@@ -136,8 +139,9 @@ impl Registrar {
     /// Sends the registration request.
     ///
     /// Two stores that start at the same time may both have created initial regions. The scheduler
-    /// accepts the regions of one store and tells the other to discard its own. This also works if
-    /// the other store crashes in between, because it is then still unregistered.
+    /// accepts the regions of the first store to register, and tells the second store to delete its
+    /// regions. If the second store crashes before deleting them, it is still unregistered and gets
+    /// the same response after its restart.
     async fn join(&mut self, mut first_regions: Vec<Region>) -> Result<(), StartError> {
         loop {
             let request = internal::JoinRequest {
@@ -175,8 +179,8 @@ impl Registrar {
         if !is_first && !first_regions.is_empty() {
             match scheduler.store_address(store.id).await {
                 Ok(_) => {}
-                // Discard the regions only if the scheduler confirms that the store is unknown. Any
-                // other error leaves open whether it is registered.
+                // Delete the initial regions only if the scheduler confirms that the store is
+                // unknown. After any other error, the store may already be registered.
                 Err(error) if error.code == Code::InvalidRequest => {
                     identity::delete_regions(&*self.engine, first_regions)?;
                 }
@@ -218,17 +222,17 @@ fn log_level(is_new: bool, level: FeatureLevel) {
     }
 }
 
-/// Returns true if the scheduler could not call the store back because its host name did not
-/// resolve. The standard library has no error kind for resolver failures, but always reports them
-/// with this text.
+/// Returns true if the scheduler could not call the store back because the store's host name did
+/// not resolve. The check matches on the error message, because the standard library has no
+/// `ErrorKind` for DNS failures.
 fn is_unresolved(error: &StartError) -> bool {
     error.code() == Code::StoreNotReached && error.to_string().contains("failed to lookup address")
 }
 
 /// Returns the initial regions that this store created to bootstrap a cluster.
 ///
-/// A region with a Raft log is excluded, because it has already served requests. It must never be
-/// discarded, even if a scheduler that lost its data does not know it.
+/// A region that has a Raft log is excluded, because it has already served requests. Such a region
+/// must never be deleted, even if the scheduler has lost its record of the region.
 fn first_regions(engine: &dyn Engine, log: &RaftLog) -> Result<Vec<Region>, StartError> {
     let mut regions = identity::load(engine)?.map_or(Vec::new(), |identity| identity.serving());
     regions

@@ -57,8 +57,8 @@ impl TestScheduler {
     }
 }
 
-/// Returns the configuration of an in-memory scheduler. It avoids 127.0.0.1, where another test
-/// could take the port as soon as it is released.
+/// Returns the configuration of an in-memory scheduler. The scheduler listens on its own loopback
+/// address. On 127.0.0.1, another test could take the port while this scheduler restarts.
 fn config() -> Config {
     let mut config = Config::default();
     config.scheduler.addr = "127.77.0.1:0".to_owned();
@@ -326,8 +326,8 @@ async fn admin_operators_reach_the_leader() {
     let keys: Vec<Bytes> = vec!["k".into()];
     let split = Change::Split { keys: keys.clone() };
     let replace = scheduler.run(|scheduler, _| {
-        // A manual operator does not preempt the replica repair, which has the same priority, so
-        // cancel the repair first.
+        // Cancel the replica repair operator first. A manual operator has the same priority and
+        // cannot preempt it.
         let _ = scheduler.cancel_operator(RegionId(10))?;
         scheduler.add_operator(RegionId(10), split)
     });

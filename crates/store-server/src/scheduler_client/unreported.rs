@@ -1,8 +1,8 @@
 //! Tracks splits that have not been reported to the scheduler yet.
 //!
-//! A client that learns of a split asks the scheduler for the new regions. If the scheduler did not
-//! know about the split yet, it would return the old region. A response that mentions a split
-//! therefore waits until the scheduler has acknowledged the split. The wait is limited to
+//! A client that learns of a split asks the scheduler for the new regions. If the scheduler had not
+//! learned of the split yet, it would return the old region. The store therefore delays a response
+//! that mentions a split until the scheduler has acknowledged the split. The delay is limited to
 //! [`WAIT_TIMEOUT`], because the store must keep serving when the scheduler is unavailable.
 
 use std::{
@@ -50,7 +50,8 @@ impl Unreported {
             }
         };
         if self.has_any(regions) {
-            // Waiting any longer would cost the client more than a retry with a stale route.
+            // Respond anyway after the timeout. A longer wait would cost the client more than a
+            // retry with stale region metadata.
             let _ = tokio::time::timeout(WAIT_TIMEOUT, reported).await;
         }
     }

@@ -1,8 +1,8 @@
 //! Waits for an unavailable scheduler at store startup. There is no time limit, because machines
 //! can boot in any order after a power outage.
 //!
-//! While the store waits, it does not open its data directory or accept requests, and its status
-//! port reports that it is starting. It logs the reason for the wait after one second, and then at
+//! A waiting store does not open its data directory or accept requests. Its status port reports
+//! that the store is starting. The reason for the wait is logged after one second, and then at
 //! increasing intervals.
 
 use std::{sync::Arc, time::Duration};
@@ -26,16 +26,17 @@ use super::SchedulerClient;
 /// The initial and maximum backoff between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// The delay before the first log message, and the maximum interval between later ones.
+/// The delay before the first "waiting for the scheduler" log message, and the maximum interval
+/// between later messages.
 const REMINDERS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10 * 60));
 
-/// Returns true if a startup error may go away without any change to this store. This is the case
-/// if the scheduler is unreachable, has not bootstrapped a cluster yet, or needs an upgrade to
-/// support a required RPC.
+/// Returns true if a startup error may go away without any change to this store. An error is
+/// transient if the scheduler is unreachable, has not bootstrapped a cluster yet, or needs an
+/// upgrade to support a required RPC.
 ///
-/// If the store uses TLS, handshake failures are also transient. Both sides reload renewed
-/// certificates at runtime, and a scheduler that stops during the handshake looks like one without
-/// TLS.
+/// If the store uses TLS, handshake failures are also transient, for two reasons. The store and the
+/// scheduler reload renewed certificates at runtime. Also, a scheduler that stops during the
+/// handshake is indistinguishable from a scheduler without TLS.
 pub fn is_transient(error: &StartError, has_tls: bool) -> bool {
     match error.code() {
         Code::SchedulerUnreachable | Code::NotBootstrapped | Code::Unsupported => true,
@@ -73,7 +74,7 @@ impl Waiting {
     ) -> Result<(), StartError> {
         let mut probes = serve_probes(config, access, &error).await;
         let waited = self.wait_for_response(config, access, error).await;
-        // Release the status ports, which the next startup attempt will bind.
+        // Release the status ports, because the next startup attempt binds them again.
         probes.shutdown().await;
         waited
     }
@@ -98,8 +99,8 @@ impl Waiting {
             let result = scheduler.cluster_state().await;
             match result.map_err(StartError::from) {
                 Err(other) if is_transient(&other, access.security.has_tls()) => error = other,
-                // The next startup attempt will hit any other error again and report it in more
-                // detail.
+                // Stop waiting on success or on a permanent error. The next startup attempt hits a
+                // permanent error again and reports it in more detail.
                 _ => return Ok(()),
             }
         }

@@ -1,27 +1,27 @@
 //! The BatchCommands RPC, which multiplexes many commands over one stream and responds in any
-//! order. This is the main fast path for clients.
+//! order. This RPC is the main fast path for clients.
 //!
 //! The response stream is a state machine that the connection polls. It reads a batch, serves point
-//! gets inline from one snapshot, and keeps writes as futures until they are durable. No task is
-//! spawned and no channel is used per command. Commands are independent futures, so a slow one does
-//! not block the others.
+//! gets inline from one snapshot, and keeps each write as a future until the write is durable.
+//! Commands need neither their own task nor a channel. Each command is an independent future, so a
+//! slow command does not block the others.
 //!
-//! Invariant: every command, even an unknown one, gets exactly one response with its ID. A
+//! Invariant: every command, even an unknown command, gets exactly one response with its ID. A
 //! command's error is returned in its response and never ends the stream. A message that cannot be
 //! decoded does end the stream with a gRPC status, after all earlier commands have received their
 //! responses.
 //!
-//! Responses are sent as soon as they are ready. A message carries at most
-//! [`limits::STREAM_RESPONSES_MAX`] responses, and takes no more once it reaches
-//! [`limits::STREAM_RESPONSE_BYTES_MAX`] bytes. Clients reject oversized messages, no matter how
-//! small the individual responses are.
+//! Responses are sent as soon as they are ready. A response message is full once it has
+//! [`limits::STREAM_RESPONSES_MAX`] responses or [`limits::STREAM_RESPONSE_BYTES_MAX`] bytes. The
+//! byte limit is needed because clients reject oversized messages, no matter how small the
+//! individual responses are.
 //!
-//! A message with very many keys is decoded in parts ([`Batch`]), each of which waits for memory
-//! quota. Later messages do not wait for it.
+//! A request message with a very large number of keys is decoded in parts ([`Batch`]). Each part
+//! waits for memory quota, and later messages are processed in the meantime.
 //!
 //! Once [`limits::STREAM_COMMANDS_MAX`] commands are in flight, further commands are rejected with
-//! `ServerIsBusy`. They cannot be left unread for backpressure, because the HTTP/2 layer treats
-//! many small unread frames as an attack and closes the connection.
+//! `ServerIsBusy`. The store cannot apply backpressure by leaving commands unread, because the
+//! HTTP/2 layer treats many small unread frames as an attack and closes the connection.
 
 use std::{
     fmt,
@@ -59,21 +59,21 @@ type Pending = Pin<Box<dyn Future<Output = (u64, Reply)> + Send>>;
 
 /// The response stream of one BatchCommands call.
 pub(crate) struct BatchCommands {
-    /// Shared with the future of each pending command.
+    /// The key-value service, shared with the future of each pending command.
     kv: Arc<KvService>,
     requests: Requests,
     /// The source of request memory permits. A message holds its permit until all of its commands
     /// have completed.
     permits: StreamPermits,
-    /// The client's permissions, or `None` if it is unrestricted.
+    /// The authorizer for the client's commands, or `None` if roles are not enforced.
     permissions: Option<StreamAuthorizer>,
     /// Messages that are waiting for a memory permit to decode their next part.
     undecoded: FuturesUnordered<BoxFuture<'static, (Message, Permit)>>,
     /// Set when the client has closed its side, the connection has failed, or the process is
     /// draining.
     ended: bool,
-    /// The error that ended the request stream, such as a malformed or oversized message. It is
-    /// sent after all responses.
+    /// The error that ended the request stream, for example because of a malformed or oversized
+    /// message. The error is sent after all responses.
     error: Option<Status>,
     /// Commands that are waiting for the disk or the read pool.
     pending: FuturesUnordered<Pending>,
@@ -82,7 +82,7 @@ pub(crate) struct BatchCommands {
     feedback_at: Duration,
 }
 
-/// The undecoded remainder of a request message, and the memory permit for its bytes.
+/// The undecoded remainder of a request message, and the memory permit for the encoded message.
 struct Message {
     batch: Batch,
     permit: Option<Arc<Permit>>,
@@ -147,8 +147,8 @@ fn size(reply: &Reply) -> usize {
 }
 
 impl BatchCommands {
-    /// Creates a stream that serves `requests` from `kv`. It ends once `requests` has ended and all
-    /// responses have been sent.
+    /// Creates a response stream that serves `requests` from `kv`. The stream ends once `requests`
+    /// has ended and all responses have been sent.
     pub(crate) fn new(
         kv: KvService,
         requests: Requests,
@@ -183,8 +183,9 @@ impl BatchCommands {
             && self.undecoded.len() < limits::STREAM_MESSAGES_WAITING_MAX
     }
 
-    /// Decodes and starts the parts of a message until one has to wait for memory. `granted` is the
-    /// permit for the first part, if that part had to wait.
+    /// Decodes a message part by part and starts its commands. Stops at a part that has to wait for
+    /// memory, and queues the rest of the message. When the message is resumed, `granted` is the
+    /// permit for that part.
     fn on_message(
         &mut self,
         mut message: Message,
@@ -229,7 +230,8 @@ impl BatchCommands {
         Ok(())
     }
 
-    /// Responds immediately to the commands that allow it, and starts the others.
+    /// Responds inline to raw gets and health feedback requests where possible, and starts all
+    /// other commands.
     fn on_batch(
         &mut self,
         batch: BatchCommandsRequest,
@@ -258,7 +260,8 @@ impl BatchCommands {
                         None => self.begin(id, Some(Command::RawGet(get)), permit, cx),
                     }
                 }
-                // Also attach the feedback to the batch response, which is where clients read it.
+                // Also attach the feedback to the enclosing `BatchCommandsResponse`, because
+                // clients read the feedback from there.
                 Some(Command::GetHealthFeedback(_)) => {
                     let health_feedback = Some(self.kv.health());
                     self.ready.feedback = health_feedback;
@@ -276,9 +279,11 @@ impl BatchCommands {
         }
     }
 
-    /// Returns one view for all raw gets in a batch, taken after they have all arrived. Returns
-    /// `None` if the batch has no raw gets, or if the store has failed. In the latter case each get
-    /// reports the error itself.
+    /// Returns a single view for all raw gets in a batch. The view is valid for every get, because
+    /// it is taken after the batch has arrived.
+    ///
+    /// Returns `None` if the batch has no raw gets or the store has failed. If the store has
+    /// failed, each get reports the error itself.
     fn view_for_gets(&self, batch: &BatchCommandsRequest) -> Option<View> {
         let keys = batch.requests.iter().filter_map(|request| match &request.cmd {
             Some(Command::RawGet(get)) => Some(&get.key[..]),
@@ -291,7 +296,7 @@ impl BatchCommands {
         Some(view)
     }
 
-    /// Starts a command, or rejects it if too many are in flight.
+    /// Starts a command, or rejects it if too many commands are in flight.
     fn begin(
         &mut self,
         id: u64,
@@ -304,12 +309,13 @@ impl BatchCommands {
         self.track(id, started, cx);
     }
 
-    /// Polls a started command once, and keeps it as pending only if it has to wait. Most reads
+    /// Polls a started command once, and adds it to `pending` only if it has to wait. Most reads
     /// complete immediately.
     fn track(&mut self, id: u64, started: Started, cx: &mut Context<'_>) {
         match started {
             Started::Completed(reply) => self.ready.push(id, reply),
-            // Send the buffered responses before producing more.
+            // The response buffer is full. Defer this command, so that the buffered responses are
+            // sent first.
             Started::Pending(future) if self.ready.is_large() => self.pending.push(future),
             Started::Pending(mut future) => match future.as_mut().poll(cx) {
                 Poll::Ready((id, reply)) => self.ready.push(id, Some(reply)),
@@ -318,7 +324,7 @@ impl BatchCommands {
         }
     }
 
-    /// Starts one command, or responds with `rejection` if that is set.
+    /// Starts one command. If `rejection` is set, responds with that error instead.
     fn start(
         &self,
         id: u64,
@@ -335,9 +341,9 @@ impl BatchCommands {
                         }
                         let (kv, permit) = (Arc::clone(&self.kv), permit.clone());
                         Started::Pending(Box::pin(async move {
-                            let answer = pin!(kv.$handler(request));
-                            let answer = kv.latency().timed(KvMethod::$method, answer).await;
-                            let reply = Reply::$command(kv.redacted(answer));
+                            let response = pin!(kv.$handler(request));
+                            let response = kv.latency().timed(KvMethod::$method, response).await;
+                            let reply = Reply::$command(kv.redacted(response));
                             drop(permit);
                             (id, reply)
                         }))
@@ -347,8 +353,8 @@ impl BatchCommands {
                         Started::Completed(Some(Reply::Empty(response)))
                     }
                     Some(command) => Started::Completed(unsupported::reject(&command)),
-                    // An unknown command gets an empty response, so that the client does not wait
-                    // for it.
+                    // Send an empty response to an unknown command, so that the client does not
+                    // wait forever.
                     None => Started::Completed(None),
                 }
             };
@@ -409,8 +415,8 @@ impl Stream for BatchCommands {
             if this.ended && this.pending.is_empty() && this.undecoded.is_empty() {
                 return Poll::Ready(this.error.take().map(Err));
             }
-            // All pending futures have been polled and will wake this task, so it is safe to wait
-            // if there was no progress.
+            // If nothing made progress, every pending future has registered this task's waker, so
+            // returning `Pending` is safe.
             if !progressed {
                 return Poll::Pending;
             }

@@ -37,7 +37,7 @@ impl Deadlock for DeadlockService {
     }
 
     /// Applies a stream of wait-for graph updates, and responds to each edge that would create a
-    /// cycle. The edges that a stream added are removed when it ends.
+    /// cycle. When the stream ends, all edges that it added are removed.
     async fn detect(
         &self,
         request: Request<Streaming<DeadlockRequest>>,

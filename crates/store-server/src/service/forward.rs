@@ -42,7 +42,8 @@ impl Forwarding {
         Forwarding(Arc::new(Inner { scheduler, local_address, channels: Mutex::default() }))
     }
 
-    /// Returns the address to forward `request` to, or `Skip` if it is meant for this store.
+    /// Returns the address to forward `request` to, or `None` if this store should serve the
+    /// request.
     pub(crate) fn target<B>(&self, request: &Request<B>) -> Option<String> {
         let target = request.headers().get(FORWARDED_HOST)?;
         let target = String::from_utf8_lossy(target.as_bytes());

@@ -1,6 +1,6 @@
 //! The `tinykv.internal.Presence` service, which identifies the store process that is listening at
-//! an address. The scheduler calls it to verify the address before it directs clients and other
-//! stores there.
+//! an address. The scheduler calls this service to verify a store's address before it gives the
+//! address to clients and other stores.
 
 use proto::internal::{WhoIsThereRequest, WhoIsThereResponse, presence_server::Presence};
 use tonic::{Request, Response, Status};
@@ -11,8 +11,8 @@ use types::{ClusterId, StoreId};
 pub(crate) struct PresenceService {
     pub(crate) cluster_id: ClusterId,
     pub(crate) store_id: StoreId,
-    /// A random number chosen at startup. It distinguishes this process from one that runs on a
-    /// copy of the same data.
+    /// A random nonce chosen at startup. It distinguishes this process from another process that
+    /// runs on a copy of the same data.
     pub(crate) start: u64,
 }
 

@@ -1,6 +1,6 @@
 //! The `tinykv.internal.RawExport` service, which streams a consistent snapshot of a region's raw
-//! data for backups. RawScan is not sufficient for this: a region does not fit in one response, and
-//! TiKV's scans do not return expiry times.
+//! data for backups. Backups cannot use RawScan, because a region does not fit in one response and
+//! RawScan does not return expiry times.
 
 use std::collections::VecDeque;
 
@@ -13,8 +13,8 @@ use types::{Cf, KeyRange, RequestContext};
 
 use crate::kv::{errors::ErrorResponse, reads::Reads};
 
-/// The size of one part in bytes. It is large enough to amortize the switch to the read pool, and
-/// small enough that a slow reader holds little memory.
+/// The target size of one stream message in bytes. The size is large enough to amortize the switch
+/// to the read pool, and small enough that a slow reader holds little memory.
 const PART_BYTES: usize = 1 << 20;
 
 /// A store's raw export service.

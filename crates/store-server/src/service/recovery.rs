@@ -1,6 +1,6 @@
 //! The `tinykv.internal.StoreRecovery` service, used to recover from quorum loss or a lost
-//! scheduler. It lists a store's regions, and can force a leader for a region or recreate the
-//! region empty.
+//! scheduler. The service lists a store's regions. It can also force a peer to become its region's
+//! leader, or recreate a region without its data.
 
 use futures_util::{StreamExt, stream};
 use proto::{

@@ -63,8 +63,8 @@ pub(crate) fn router(
         .route("/compact", post(compact))
 }
 
-/// Compacts all data in the engine and responds when it is done. The compaction continues if the
-/// client disconnects. Only one manual compaction can run at a time.
+/// Compacts all data in the engine and responds when the compaction has finished. The compaction
+/// continues if the client disconnects. Only one manual compaction can run at a time.
 async fn compact(engine: Arc<dyn Engine>, compaction_lock: Arc<Mutex<()>>) -> Response {
     let Ok(guard) = compaction_lock.try_lock_owned() else {
         return (StatusCode::CONFLICT, "a compaction is already in progress\n").into_response();

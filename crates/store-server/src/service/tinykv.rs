@@ -1,9 +1,10 @@
 //! The `tinykvpb.TinyKv` service, which is the API of the TinyKV course.
 //!
-//! It reuses TiKV's messages where the wire format is the same. The differences from TiKV are:
+//! The service reuses TiKV's messages where the wire format is the same. The differences from TiKV
+//! are:
 //!
 //! - RawScan and CheckTxnStatus have their own messages.
-//! - Two values of a mutation's `op` are swapped.
+//! - The `Rollback` and `Lock` values of a mutation's `op` are swapped.
 //! - CheckTxnStatus always rolls back a transaction that it does not find.
 //! - Locks expire one millisecond earlier.
 //! - With `compat.tinykv-commit-missing`, committing a key that was never prewritten succeeds
@@ -70,8 +71,8 @@ impl TinyKv for TinyKvService {
             ..kvrpcpb::RawScanRequest::default()
         });
         let scanned = self.kv.latency().timed(KvMethod::RawScan, pin!(response)).await;
-        // TiKV's response carries an error as a pair with an abort. Move it to the `error` field of
-        // the course's response.
+        // TiKV's RawScan response reports an error as a key-value pair with an abort error. Move
+        // the error to the `error` field of the course's response.
         let (failed, kvs): (Vec<_>, Vec<_>) =
             scanned.kvs.into_iter().partition(|pair| pair.error.is_some());
         let error = failed
@@ -141,7 +142,7 @@ impl TinyKv for TinyKvService {
         );
         let status = self.kv.latency().timed(KvMethod::KvCheckTxnStatus, pin!(response)).await;
         if let Some(error) = &status.error {
-            // The course's response has no error field.
+            // Return a gRPC error, because the course's response has no error field.
             return Err(Status::failed_precondition(format!("{error:?}")));
         }
         status.into_unary().map(|response| {

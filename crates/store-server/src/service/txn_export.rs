@@ -13,8 +13,8 @@ use types::{KeyRange, Region, RegionError, TimeStamp, limits};
 
 use crate::kv::{KvService, errors::ErrorResponse, reads::ReadBudget};
 
-/// The maximum number of keys per response. The caller then reads their values, and holds the keys
-/// and values in memory.
+/// The maximum number of keys per response. The limit bounds the caller's memory usage, because the
+/// caller next reads the values of all returned keys.
 const KEYS_PER_RESPONSE: usize = 1024;
 
 /// A store's transactional export service.
@@ -38,8 +38,8 @@ impl TxnExport for TxnExportService {
             let range = requested.intersect(&storage::user_range(region));
             txn::written(snapshot, &range, TimeStamp(since), TimeStamp(until), KEYS_PER_RESPONSE)
         };
-        // Treat this as a read at `until`, so that any transaction that can still commit at or
-        // below `until` is visible here.
+        // Run the scan as a read at `until`. Any transaction that can still commit at or below
+        // `until` then already has its locks in the snapshot.
         let found = kv.read_as_of(context, until, wanted, read);
         WrittenResponse::into_unary(match self.0.await_split_reports(pin!(found)).await {
             Ok((Ok(found), _)) => WrittenResponse {
@@ -48,8 +48,8 @@ impl TxnExport for TxnExportService {
                 next_key: found.next.unwrap_or_default(),
                 ..WrittenResponse::default()
             },
-            // A transaction is in the middle of locking a key. This is brief, so ask the client to
-            // retry.
+            // An in-flight prewrite holds an in-memory lock in the range. Such locks are
+            // short-lived, so ask the client to retry.
             Ok((Err(error), _)) => {
                 let (reason, retry_after) = (error.to_string(), limits::RETRY_READS_AFTER);
                 WrittenResponse::failed(&RegionError::ServerIsBusy { reason, retry_after }.into())

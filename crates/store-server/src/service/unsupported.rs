@@ -1,7 +1,7 @@
-//! Responses to BatchCommands commands that clients send but this version does not support.
+//! Responses to the BatchCommands commands that this version does not support.
 //!
-//! Each command is rejected with an error in its own response type. An empty response would look
-//! like a failing store, and clients would keep probing it until they time out.
+//! Each command is rejected with an error in its own response type. Clients would interpret an
+//! empty response as a store failure, and would keep probing the store until they time out.
 
 use proto::{
     kvrpcpb::{
@@ -41,8 +41,8 @@ pub(crate) fn reject(command: &Command) -> Option<Reply> {
             let response = FlashbackToVersionResponse { error: flashback(), ..Default::default() };
             Reply::FlashbackToVersion(response)
         }
-        // This is only a hint about a transaction's status, which the store can determine itself.
-        // Acknowledge it.
+        // Acknowledge and ignore this command. It is only a hint about a transaction's status, and
+        // the store does not need the hint.
         Command::BroadcastTxnStatus(_) => {
             Reply::BroadcastTxnStatus(BroadcastTxnStatusResponse::default())
         }

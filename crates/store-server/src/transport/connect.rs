@@ -5,12 +5,12 @@
 //! reconnects with exponential backoff. An incoming stream from the remote store ends the backoff
 //! early.
 //!
-//! The address is resolved again only after a connection attempt fails or is rejected. This finds a
-//! store that has restarted at a new address, and tolerates a scheduler outage as long as the
-//! address is unchanged.
+//! The task looks the address up again only after a connection attempt fails or is rejected. It
+//! therefore finds a store that has restarted at a new address. It also tolerates a scheduler
+//! outage as long as the address is unchanged.
 //!
-//! A batch is built only when the connection can accept one, and takes as many queued messages as
-//! fit. HTTP/2 flow control therefore holds back at most one batch.
+//! A batch is built only when the connection is ready to send, and contains as many queued messages
+//! as fit. HTTP/2 flow control therefore holds back at most one batch.
 
 use std::{
     pin::{Pin, pin},
@@ -105,8 +105,8 @@ impl Connection {
         }
     }
 
-    /// Updates the backoff and marks the address as stale, depending on how the connection ended.
-    /// Logs the error unless it is a repeat.
+    /// Handles a disconnect. Depending on its cause, adjusts the backoff and marks the address as
+    /// stale. Logs the error unless it equals the last logged error.
     fn on_disconnect(&mut self, disconnect: &Disconnect) {
         let problem = match disconnect {
             Disconnect::NotConnected(problem) => {
@@ -140,8 +140,8 @@ impl Connection {
         let mut client = StoreTransportClient::new(channel);
         let hello = self.shared.hello(self.outbox.store());
         let batches = Batches::new(self.outbox.clone(), self.shared.counters.clone(), hello);
-        // The call returns only when the stream ends. Until then, periodically report messages
-        // dropped from a full queue.
+        // The call returns only when the stream ends. Until then, periodically report peers as
+        // unreachable if a full queue has dropped their messages.
         let call = pin!(client.messages(batches));
         let status = match select(call, pin!(self.report_unreachable_loop())).await {
             Either::Left((Ok(_), _)) => Status::unavailable("remote store stopped"),
@@ -173,7 +173,8 @@ impl Connection {
         }
     }
 
-    /// Tells local peers which remote peers their messages failed to reach.
+    /// Tells the raftstore which remote peers have had messages dropped, so that their leaders
+    /// treat them as unreachable.
     fn report_unreachable(&self) {
         let lost = self.outbox.take_lost();
         let Some(running) = self.shared.running() else { return };
@@ -208,8 +209,8 @@ fn is_scheduler_unavailable(code: Code) -> bool {
     matches!(code, Code::SchedulerUnreachable | Code::TlsMismatch | Code::CertificateRefused)
 }
 
-/// Returns true if the receiver rejected the stream because it is a different store or is
-/// incompatible with this one.
+/// Returns true if the receiver rejected the stream, because the receiver is not the intended store
+/// or is incompatible with this store.
 fn is_rejection(status: &Status) -> bool {
     matches!(status.code(), GrpcCode::FailedPrecondition | GrpcCode::Unimplemented)
 }

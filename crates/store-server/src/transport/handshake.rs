@@ -1,10 +1,10 @@
 //! The transport handshake. Each stream starts with a hello that identifies the cluster, the sender
-//! and the receiver, and the stream is rejected on any mismatch.
+//! and the receiver. The receiver rejects the stream on any mismatch.
 //!
-//! An address can come to belong to a different store or cluster, for example when a port is reused
-//! or a data directory is copied. Messages from the wrong store would break the safety of Raft
-//! elections, and so would two processes that act as the same store. Once a newer incarnation of a
-//! store has connected, streams from its older incarnations are rejected.
+//! A different store or cluster can take over an address, for example when a port is reused or a
+//! data directory is copied. Messages from the wrong store would break the safety of Raft
+//! elections. Two processes with the same store ID would break it too. Once a newer incarnation of
+//! a store has connected, streams from its older incarnations are therefore rejected.
 
 use std::{
     collections::BTreeMap,
@@ -24,12 +24,12 @@ use super::{Shared, wire};
 /// incarnations are not compared.
 const TRACKED_SENDERS_MAX: usize = 1000;
 
-/// The store process that sends on a stream.
+/// The store process at the sending end of a stream.
 #[derive(Debug)]
 pub(super) struct RemoteStore {
     pub(super) store: StoreId,
     incarnation: u64,
-    /// The newest incarnation of this store that has connected.
+    /// The newest incarnation of the sending store that has connected so far.
     latest: Arc<AtomicU64>,
 }
 
@@ -141,7 +141,8 @@ impl RejectionLog {
         }
     }
 
-    /// Clears the record of a sender that was accepted, so that its next rejection is logged.
+    /// Clears the last rejection of `sender` after a successful handshake, so that the sender's
+    /// next rejection is logged.
     pub(super) fn forget(&self, sender: u64) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&sender);
     }

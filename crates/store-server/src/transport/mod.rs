@@ -73,8 +73,8 @@ pub(crate) trait Addresses: fmt::Debug + Send + Sync + 'static {
 pub(crate) struct Options {
     /// The rate limit for sending one snapshot, in bytes per second. `None` means unlimited.
     pub(crate) snapshot_bytes_per_second: Option<NonZeroU64>,
-    /// The maximum size in bytes of each send queue for a store. An empty queue accepts a single
-    /// message of any size.
+    /// The maximum size in bytes of each lane of an outbox. An empty lane accepts a single message
+    /// of any size.
     pub(crate) queue_bytes_max: usize,
 }
 
@@ -92,8 +92,8 @@ impl Default for Options {
     }
 }
 
-/// A store's transport to all other stores. Dropping it or calling [`StoreTransport::stop`] ends
-/// all of its tasks and streams.
+/// A store's transport to all other stores. Dropping the transport or calling
+/// [`StoreTransport::stop`] ends all of its tasks and streams.
 #[derive(Debug)]
 pub(crate) struct StoreTransport {
     shared: Arc<Shared>,
@@ -138,9 +138,9 @@ struct Running {
 }
 
 impl StoreTransport {
-    /// Creates the transport of store `store_id` and the gRPC service that receives its messages.
-    /// Both can be used immediately, but messages that arrive before [`StoreTransport::start`] are
-    /// dropped.
+    /// Creates the transport of store `store_id` and the gRPC service that receives the store's
+    /// messages. The transport can send immediately, but messages that arrive before
+    /// [`StoreTransport::start`] are dropped.
     ///
     /// The cluster's feature `level` selects the protocol version, and `incarnation` identifies
     /// this process to other stores. Must be called on the Tokio runtime that should run the
@@ -183,8 +183,9 @@ impl StoreTransport {
 
     /// Closes all incoming and outgoing streams and releases the inbox.
     ///
-    /// Other stores never close their streams, so shutdown would hang without this call. Call it
-    /// only once no writes are in flight, because followers' responses arrive on these streams.
+    /// Other stores never close their streams, so shutdown would hang without this call. Wait for
+    /// in-flight writes to finish first, because they need the followers' responses that arrive on
+    /// these streams.
     pub(crate) fn stop(&self) {
         self.shared.lifecycle.send_replace(Lifecycle::Stopped);
     }
@@ -194,8 +195,8 @@ impl StoreTransport {
         self.shared.counters.clone()
     }
 
-    /// Returns the outbox for `store`, creating it and spawning its connection task on first use.
-    /// Returns `None` instead of creating one if the transport has stopped.
+    /// Returns the outbox for `store`. On first use, creates the outbox and spawns its connection
+    /// task. Returns `None` if there is no outbox yet and the transport has stopped.
     fn outbox(&self, store: StoreId) -> Option<Arc<Outbox>> {
         let outboxes = self.shared.outboxes.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(outbox) = outboxes.get(&store) {
@@ -271,8 +272,8 @@ impl Shared {
         }
     }
 
-    /// Waits for the transport to start and returns the delivery targets. Returns `None` if it has
-    /// stopped.
+    /// Waits for the transport to start and returns the delivery targets. Returns `None` if the
+    /// transport has stopped.
     async fn wait_until_running(&self) -> Option<Arc<Running>> {
         let mut lifecycle = self.lifecycle.subscribe();
         match &*lifecycle
@@ -285,7 +286,8 @@ impl Shared {
         }
     }
 
-    /// Records that `store` is alive, which cuts short any backoff before reconnecting to it.
+    /// Records that `store` is alive. If the connection to `store` is backing off, it reconnects
+    /// immediately.
     fn notify_alive(&self, store: StoreId) {
         let outboxes = self.outboxes.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(outbox) = outboxes.get(&store) {

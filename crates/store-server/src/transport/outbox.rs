@@ -1,17 +1,17 @@
 //! The queue of outgoing messages for one store.
 //!
-//! There are two lanes: one for appends, and one for all other messages, which are small and are
-//! sent first. Heartbeats, votes and responses therefore do not queue behind megabytes of entries,
-//! and leader leases do not expire under load.
+//! The queue has two lanes. Appends use one lane. All other messages are small, and use a control
+//! lane that is sent first. Heartbeats, votes and responses therefore do not queue behind megabytes
+//! of entries, and leader leases do not expire under load.
 //!
-//! A region's appends stay in order, including those without entries. An empty append that overtook
-//! earlier entries would be rejected by the follower and slow down replication. Raft tolerates
+//! A region's appends stay in order, including appends without entries. If an empty append overtook
+//! earlier entries, the follower would reject it and replication would slow down. Raft tolerates
 //! reordering of all other messages.
 //!
 //! The raftstore thread fills the outbox and must never block. A message is dropped immediately if
-//! its lane is full or the store is disconnected. The affected peers are recorded, and the
-//! connection task later reports them as unreachable. The sending thread cannot report them itself,
-//! because it is also the thread that receives those reports.
+//! its lane is full or the store is disconnected. The outbox records the affected peers, and the
+//! connection task later reports them as unreachable. The raftstore thread cannot make these
+//! reports while sending, because it is also the thread that handles them.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -52,7 +52,8 @@ struct State {
     appends: Lane,
     /// Whether new messages are accepted. False while the store is known to be disconnected.
     is_open: bool,
-    /// The current stream's number. Older streams must not dequeue messages, which would be lost.
+    /// The ID of the current stream. An older stream must not dequeue messages, because it can no
+    /// longer deliver them.
     stream: u64,
     /// The waker of the task that is waiting for messages, if any.
     waker: Option<Waker>,
@@ -85,7 +86,7 @@ impl Lane {
         self.messages.push_back(queued);
     }
 
-    /// Moves messages to `batch` until it is full. `bytes` tracks the size of the batch.
+    /// Moves messages to `batch` until the batch is full. `bytes` tracks the size of the batch.
     fn fill(&mut self, batch: &mut Vec<StoreMessage>, bytes: &mut usize) {
         while let Some(next) = self.messages.front() {
             if !batch.is_empty() && limits::TRANSPORT_BATCH_BYTES < *bytes + next.weight {
@@ -121,7 +122,8 @@ impl Outbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues messages, dropping those that cannot be queued. Never blocks.
+    /// Queues `messages`. Drops a message if it is invalid, its lane is full or the outbox is
+    /// closed. Never blocks.
     pub(super) fn push(&self, messages: impl Iterator<Item = StoreMessage>, counters: &Counters) {
         let (mut disconnected, mut full, mut invalid) = (0, 0, 0);
         let mut state = self.state();
@@ -185,7 +187,8 @@ impl Outbox {
         counters.add(Counter::DroppedDisconnected, dropped);
     }
 
-    /// Returns the number of the stream that may dequeue messages until the next [`Outbox::close`].
+    /// Returns the ID of the current stream. Only this stream may dequeue messages, until the next
+    /// [`Outbox::close`].
     pub(super) fn stream(&self) -> u64 {
         self.state().stream
     }
@@ -256,7 +259,7 @@ fn can_be_sent(message: &StoreMessage, weight: usize) -> bool {
     !is_snapshot && weight <= limits::MESSAGE_BYTES_MAX - wire::BATCH_OVERHEAD
 }
 
-/// Returns true if the message is an append, which must stay in order with other appends.
+/// Returns true if the message is a Raft append. Appends must stay in order, so they share a lane.
 fn is_append(message: &StoreMessage) -> bool {
     matches!(
         &message.body,

@@ -1,8 +1,8 @@
 //! The receiving side of the transport, as a gRPC service.
 //!
-//! It runs on the connection's task and never blocks. Each batch is verified, decoded and
-//! delivered, and messages that the raftstore cannot accept are dropped. A stream that sends
-//! invalid data is closed with an error status.
+//! The service runs on the connection's task and never blocks. It verifies, decodes and delivers
+//! each batch, and drops the messages that the raftstore cannot accept. A stream that sends invalid
+//! data is closed with an error status.
 
 use std::{pin::pin, sync::Arc};
 
@@ -48,7 +48,8 @@ impl Receiver {
         self.shared.notify_alive(from);
         loop {
             remote.check().inspect_err(|status| log_rejection(sender, status))?;
-            // The stream was valid when it started, so this error is new and is always logged.
+            // Always log this error. Only handshake rejections are deduplicated, and this stream
+            // has passed its handshake.
             self.deliver(from, batch).inspect_err(|status| log_rejection(sender, status))?;
             match batches.message().await? {
                 Some(next) => batch = next,
@@ -85,8 +86,8 @@ impl Receiver {
         Ok(messages)
     }
 
-    /// Records the result of a handshake. A rejection is counted, and is logged unless it is a
-    /// repeat.
+    /// Records the result of a handshake. Counts every rejection, but logs it only if it differs
+    /// from the sender's last rejection.
     fn record_handshake<T>(&self, sender: u64, checked: Result<T, Status>) -> Result<T, Status> {
         match &checked {
             Ok(_) => self.rejections.forget(sender),
@@ -105,10 +106,10 @@ fn log_rejection(sender: u64, status: &Status) {
     tracing::warn!(sender, problem = status.message(), "rejected stream from another store");
 }
 
-/// Checks that a message's source and destination stores match those of its stream.
+/// Checks that a message is from the stream's sender and is addressed to this store.
 ///
 /// # Errors
-/// Returns `Invalid` if either store differs.
+/// Returns `Invalid` if the source or the destination store is wrong.
 pub(super) fn check_stores(
     shared: &Shared,
     from: StoreId,

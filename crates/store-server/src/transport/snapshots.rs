@@ -1,14 +1,14 @@
-//! Snapshot transfer between stores. A transfer consists of the Raft message and the snapshot file
-//! that it describes.
+//! Snapshot transfer between stores. A transfer consists of a Raft snapshot message and the
+//! snapshot file that the message describes.
 //!
 //! The sender starts with the message, so that the receiver can reject the snapshot before any data
-//! is sent. The file follows in parts, and HTTP/2 flow control paces the sender to the receiver's
-//! disk. Each data part carries its offset and a checksum, and the final part carries the length
-//! and checksum of the whole file.
+//! is sent. The file follows in parts, and HTTP/2 flow control limits the sender to the speed of
+//! the receiver's disk. Each data part carries its offset and a checksum, and the final part
+//! carries the length and checksum of the whole file.
 //!
-//! The receiver delivers the message once the file is complete and durable under its final name,
-//! and only then responds to the sender. Transfers are not resumed. After a failure, Raft generates
-//! and sends a new snapshot.
+//! Once the file is complete and durable under its final name, the receiver delivers the message to
+//! its raftstore. Only then does it respond to the sender. Transfers are not resumed. After a
+//! failure, Raft generates and sends a new snapshot.
 //!
 //! All file I/O runs on the blocking pool.
 
@@ -68,11 +68,11 @@ impl Default for SendLimiter {
     }
 }
 
-/// A guard that counts one queued snapshot until it is dropped.
+/// A guard that occupies one slot in the snapshot send queue until it is dropped.
 struct QueueGuard<'a>(&'a AtomicUsize);
 
 impl<'a> QueueGuard<'a> {
-    /// Joins the queue, or returns `None` if it is full.
+    /// Takes a slot in the queue, or returns `None` if the queue is full.
     fn begin(waiting: &'a AtomicUsize) -> Option<QueueGuard<'a>> {
         let before = waiting.fetch_add(1, Ordering::Relaxed);
         let counted = QueueGuard(waiting);
@@ -86,8 +86,8 @@ impl Drop for QueueGuard<'_> {
     }
 }
 
-/// A guard that reports a snapshot's outcome to the raftstore exactly once, however the transfer
-/// ends.
+/// A guard that reports a snapshot's outcome to the raftstore when it is dropped. The outcome is
+/// thus reported exactly once, even if the transfer is cancelled.
 struct Outcome {
     inbox: Arc<dyn Inbox>,
     region: RegionId,
@@ -160,8 +160,8 @@ async fn send_one(
     let deadline = limits::SNAPSHOT_STALL_MAX + Duration::from_secs(descriptor.bytes / slowest);
     let store = message.to.store_id;
     let sent = timeout(deadline, async {
-        // Use a separate connection, because streams on one connection share its flow control
-        // window and delay each other.
+        // Use a separate connection. Streams on one connection share a flow control window, so a
+        // snapshot would delay Raft messages.
         let channel = dial_store(addresses, store).await?;
         let parts = parts(shared.clone(), shared.hello(store), message, sending);
         let response = StoreTransportClient::new(channel).snapshot(parts).await;
@@ -242,7 +242,7 @@ impl Progress {
         Some(SnapshotData { offset, crc32c: crc32c::crc32c(&data), data })
     }
 
-    /// Sleeps until the bytes sent so far are within the rate limit.
+    /// Sleeps until the average transfer rate is within the rate limit.
     async fn throttle(&self) {
         if let Some(rate) = self.shared.options.snapshot_bytes_per_second {
             let due = Duration::from_secs_f64(self.offset as f64 / rate.get() as f64);
@@ -251,16 +251,17 @@ impl Progress {
     }
 }
 
-/// Receives a snapshot. Returns once the file is durable under its final name and its message has
-/// been delivered.
+/// Receives a snapshot file and delivers the snapshot's Raft message to the raftstore. The message
+/// is delivered only after the file has been fsynced and renamed to its final name.
 ///
 /// # Errors
-/// Returns an error if the snapshot is rejected, corrupt, stalled or truncated. The partial file is
-/// then removed.
+/// Returns an error if the snapshot is rejected or corrupt, or if the stream stalls or ends early.
+/// In these cases, the partial file is removed.
 ///
-/// A complete file is kept even if the raftstore cannot accept its message, because it may just
-/// have replaced an identical snapshot that is being applied. The next snapshot with the same name
-/// overwrites it.
+/// Also returns an error if the raftstore's queue is full. In this case, the complete file is kept.
+/// The raftstore may be applying an earlier copy of the same snapshot, which has the same file
+/// name, and deleting the file would make that apply fail. If the snapshot is sent again, the new
+/// file overwrites the kept file.
 pub(super) async fn receive(
     shared: &Arc<Shared>,
     permits: &Semaphore,
@@ -289,7 +290,7 @@ pub(super) async fn receive(
     let mut file = PartialFile::new(
         on_disk(move || {
             match disk::space(snapshots.dir()) {
-                // Both values are 0 if the disk space is unknown.
+                // `capacity` is 0 if the disk space is unknown. Skip the check in that case.
                 (capacity, available) if 0 < capacity && available < expected.bytes => {
                     Err(Status::resource_exhausted("not enough disk space for the snapshot"))
                 }
@@ -332,7 +333,7 @@ pub(super) async fn receive(
     }
 }
 
-/// Reads the next part. Fails if none arrives within the stall timeout.
+/// Reads the next part of a snapshot stream. Fails if no part arrives within the stall timeout.
 async fn next(parts: &mut Streaming<SnapshotPart>) -> Result<Option<Part>, Status> {
     match timeout(limits::SNAPSHOT_STALL_MAX, parts.message()).await {
         Ok(Ok(Some(SnapshotPart { part: Some(part) }))) => Ok(Some(part)),
@@ -346,7 +347,8 @@ async fn next(parts: &mut Streaming<SnapshotPart>) -> Result<Option<Part>, Statu
 }
 
 /// Extracts and validates the snapshot descriptor from a message. An inconsistent snapshot must be
-/// rejected here, because a store stops when it finds that one of its own files is invalid.
+/// rejected before it is saved, because the store treats an invalid file on its own disk as a fatal
+/// error.
 fn descriptor(message: &StoreMessage) -> Result<Descriptor, WireError> {
     let StoreBody::Raft { message: raft, .. } = &message.body else {
         return Err(WireError::Invalid("snapshot: not a Raft message"));
@@ -368,8 +370,8 @@ fn descriptor(message: &StoreMessage) -> Result<Descriptor, WireError> {
     }
 }
 
-/// A snapshot file that is being received. If it is dropped before completion, the file is removed
-/// on the blocking pool.
+/// A snapshot file that is being received. Dropping an incomplete `PartialFile` removes the file on
+/// the blocking pool.
 struct PartialFile {
     file: Option<Receiving>,
     pool: Handle,

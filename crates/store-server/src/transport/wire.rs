@@ -1,14 +1,15 @@
 //! Protobuf encoding and decoding of the messages between stores.
 //!
-//! Input is not trusted just because its checksum matches. Anything that a store of this version
-//! would not send is an error. Decoding never panics and never guesses.
+//! A matching checksum does not make the input trusted. The decoder rejects anything that a store
+//! of this version would not send. It never panics and never substitutes defaults for invalid
+//! values.
 //!
-//! Keys and entry data remain slices of the receive buffer, unless that would use more memory than
-//! copying them. This matters because entries stay in the Raft log cache for a long time, and each
-//! slice keeps its whole buffer alive.
+//! Decoded keys and entry data are zero-copy slices of the receive buffer, and each slice keeps the
+//! whole buffer alive. Entries stay in the Raft log cache for a long time, so they are copied out
+//! if the buffer consists mostly of other data.
 //!
-//! A payload is a sequence of length-prefixed messages. Each message is converted before the next
-//! is decoded, so a corrupt payload can make the decoder allocate at most one bad message.
+//! A payload is a sequence of length-prefixed messages. Each message is validated before the next
+//! is decoded, so a corrupt payload can cause allocations for at most one invalid message.
 
 use std::ops::RangeInclusive;
 
@@ -48,8 +49,8 @@ pub(super) fn version(level: FeatureLevel) -> u32 {
 /// An upper bound on the size of a batch, excluding its payload.
 pub(super) const BATCH_OVERHEAD: usize = 256;
 
-/// The minimum payload size for entries to remain slices of the payload. A connection's read buffer
-/// is at least 8 KiB, so a smaller payload would keep unrelated bytes alive.
+/// Entries are always copied out of a payload that is smaller than this size. A connection's read
+/// buffer is at least 8 KiB, so a slice of a smaller payload would keep unrelated bytes alive.
 const ZERO_COPY_PAYLOAD_MIN: usize = 8 << 10;
 
 type Result<T, E = WireError> = std::result::Result<T, E>;
@@ -65,8 +66,8 @@ pub(super) fn check(bytes: &[u8], sent: u32) -> Result<()> {
 /// An upper bound on the encoded size of one peer.
 const PEER_BYTES: usize = 40;
 
-/// Returns the size of a message for queue accounting. This is an upper bound on its encoded size,
-/// and approximates its size in memory.
+/// Returns the size of a message for queue accounting. The result is an upper bound on the encoded
+/// size, and approximates the size in memory.
 pub(super) fn weight(message: &StoreMessage) -> usize {
     const FIXED: usize = 256;
     const HIBERNATED: usize = 64;
@@ -122,9 +123,10 @@ pub(super) fn messages(mut payload: Bytes) -> Result<Vec<StoreMessage>> {
     Ok(messages)
 }
 
-/// Copies entry data out of a payload that is small or consists mostly of other data. Otherwise,
-/// one small long-lived entry could keep a megabyte of heartbeats in memory. Entries that make up
-/// most of a payload are not copied, because they are all released at about the same time.
+/// Copies entry data out of a payload that is small or consists mostly of other data. Without the
+/// copy, one small long-lived entry could keep a megabyte of heartbeats in memory. If entries make
+/// up most of the payload, they are not copied, because they are all released at about the same
+/// time.
 fn detach_entries(messages: &mut [StoreMessage], payload_bytes: usize) {
     let data: usize = entries(messages).map(|entry| entry.data.len()).sum();
     let is_mostly_entries = ZERO_COPY_PAYLOAD_MIN <= payload_bytes && payload_bytes <= 2 * data;
@@ -275,8 +277,8 @@ fn peer(id: u64, store: u64, role: i32) -> Result<Peer> {
     Ok(Peer { id: PeerId(id), store_id: StoreId(store), role: peer_role(role)? })
 }
 
-/// Decodes a peer role. An unknown role is rejected, because guessing would give the receiver a
-/// different view of the membership than the sender.
+/// Decodes a peer role. An unknown role is rejected, because a default role could make the receiver
+/// and the sender disagree about the region's membership.
 fn peer_role(role: i32) -> Result<PeerRole> {
     let role = u8::try_from(role).ok().and_then(PeerRole::from_byte);
     role.ok_or(WireError::Invalid("peer role"))

@@ -1,9 +1,10 @@
-//! Distributed deadlock detection. One store holds the wait-for graph of the whole cluster, and the
-//! other stores send their lock waits to it.
+//! Distributed deadlock detection. One store, the *detector*, holds the wait-for graph of the whole
+//! cluster. The other stores send their lock waits to the detector.
 //!
 //! As in TiKV, the detector is the store that leads the first region. When that leader changes, the
-//! new detector starts with an empty graph. Waiters register with it when their current wait ends
-//! and they retry. A deadlock that is missed in the meantime is resolved by lock wait timeouts.
+//! new detector starts with an empty graph. A waiter registers with the new detector when its
+//! current wait times out and it retries. Lock wait timeouts resolve any deadlock that is missed in
+//! the meantime.
 //!
 //! Each waiter opens its own stream to the detector, on a shared connection. The waiter's edge is
 //! removed when the stream ends for any reason.
@@ -46,7 +47,7 @@ struct Inner {
     scheduler: SchedulerClient,
     clock: Arc<dyn Clock>,
     graph: Mutex<Deadlocks>,
-    /// The cached channel to the detector, if that is another store.
+    /// The cached channel to the detector, used when the detector is another store.
     channel: Mutex<Option<Channel>>,
 }
 
@@ -61,8 +62,9 @@ impl DeadlockDetector {
         DeadlockDetector { inner: Arc::new(inner) }
     }
 
-    /// Adds `edge` to the wait-for graph. Completes with a deadlock error if the edge would create
-    /// a cycle, and otherwise never completes. Dropping the future removes the edge.
+    /// Adds `edge` to the wait-for graph. The future completes with a deadlock error if the edge
+    /// would create a cycle. If there is no cycle, the future never completes. Dropping the future
+    /// removes the edge.
     pub(crate) async fn detect(&self, edge: WaitFor) -> KeyError {
         if self.is_leader() {
             let mut session = self.session();
@@ -88,7 +90,7 @@ impl DeadlockDetector {
         storage.raft().views().find(first.id).is_some_and(|view| view.leader_term.is_some())
     }
 
-    /// Opens a session on the local graph. The session's edges are removed when it is dropped.
+    /// Opens a session on the local graph. Dropping the session removes the edges that it added.
     pub(crate) fn session(&self) -> Session {
         Session { detector: self.clone(), edges: Vec::new() }
     }
@@ -161,7 +163,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Adds an edge. If it would create a cycle, returns the cycle instead.
+    /// Adds an edge to the graph. If the edge would create a cycle, does not add it and returns the
+    /// cycle.
     pub(crate) fn wait(&mut self, edge: WaitFor) -> Option<Cycle> {
         let now = self.detector.inner.clock.monotonic().as_millis() as u64;
         let cycle = self.detector.graph().wait(edge.clone(), now);
@@ -177,7 +180,7 @@ impl Session {
         self.edges.retain(|other| other != edge);
     }
 
-    /// Removes all edges on which the transaction `start_ts` waits.
+    /// Removes all outgoing edges of the transaction `start_ts`.
     pub(crate) fn forget_txn(&mut self, start_ts: TimeStamp) {
         self.detector.graph().remove_txn(start_ts);
         self.edges.retain(|other| other.start_ts != start_ts);

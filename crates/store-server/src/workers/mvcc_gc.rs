@@ -9,11 +9,11 @@ use types::{ApiMode, TimeStamp};
 
 use crate::scheduler_client::{SchedulerClient, SchedulerError};
 
-/// Polls the safe point every `interval` and deletes the obsolete versions below it. Runs until the
-/// process drains.
+/// Polls the safe point every `interval` and deletes the obsolete versions below the safe point.
+/// Runs until the process drains.
 ///
-/// A failed pass resumes at the next poll. Regions that moved to this store after the pass had
-/// covered their range are also collected then.
+/// A failed pass resumes at the next poll. Each poll also runs GC on any region whose leader has
+/// moved to this store since the pass began.
 pub(crate) async fn run(
     storage: Storage,
     scheduler: SchedulerClient,
@@ -70,8 +70,9 @@ pub(crate) async fn run(
     }
 }
 
-/// Fetches the cluster's key mode from the scheduler if this store does not know it yet. A store
-/// that received its regions from other stores may not know that they contain transactional data.
+/// Fetches the cluster's key mode from the scheduler if this store does not know the mode yet. A
+/// store that has only received replicas from other stores may not know that the replicas contain
+/// transactional data.
 pub(crate) async fn learn_key_mode(
     storage: &Storage,
     scheduler: &SchedulerClient,

@@ -1,4 +1,4 @@
-//! Advances the resolved timestamp by scanning the store's locks when the raftstore requests it
+//! Advances the resolved timestamp by scanning the store's locks. The raftstore requests each scan
 //! (`raftstore/src/store/resolved.rs`). Only one scan runs at a time.
 
 use std::{
@@ -16,8 +16,8 @@ use tokio::runtime::Handle;
 use super::mvcc_gc::learn_key_mode;
 use crate::scheduler_client::SchedulerClient;
 
-/// After a scan, the next one is delayed by this multiple of its duration. Scanning a million locks
-/// is slow, and this limits scans to a tenth of one CPU core.
+/// The cooldown after a scan, as a multiple of the scan's duration. Scanning a million locks is
+/// slow, and the cooldown limits scans to a tenth of one CPU core.
 const COOLDOWN_FACTOR: u32 = 9;
 
 /// Runs the resolved-ts lock scans of a store.
@@ -58,7 +58,8 @@ impl Resolver {
         });
     }
 
-    /// Runs one scan and returns its duration, which is an upper bound on its CPU time.
+    /// Runs one scan and returns its wall-clock duration, an upper bound on the CPU time that it
+    /// used.
     async fn scan(&self, since: u64) -> Duration {
         if let Err(error) = learn_key_mode(&self.storage, &self.scheduler).await {
             tracing::debug!(%error, code = %error.code, "failed to fetch key mode from scheduler");

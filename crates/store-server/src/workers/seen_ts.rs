@@ -1,5 +1,5 @@
-//! Persists the latest timestamp that the store has seen, so that a scheduler restored from a
-//! backup can resume the TSO above it.
+//! Persists the latest timestamp that the store has seen. A scheduler that is restored from a
+//! backup uses the stores' persisted timestamps to resume the TSO at a higher value.
 
 use rpc::{
     net::listen,
@@ -9,7 +9,7 @@ use rpc::{
 use storage::Storage;
 use types::{ClusterLevel, Seen};
 
-/// Persists the timestamp periodically until the process drains.
+/// Periodically fetches a TSO timestamp and persists it. Runs until the process drains.
 pub(crate) async fn run(storage: Storage, level: ClusterLevel, process: Process) {
     let mut tick = timer::ticks(storage::RECORD_INTERVAL);
     loop {

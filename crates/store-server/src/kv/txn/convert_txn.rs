@@ -102,8 +102,8 @@ pub(crate) fn lock_kind(kind: LockKind) -> kvrpcpb::Op {
     }
 }
 
-/// Formats a key error as a message. Applications match on TiKV's error names to decide whether to
-/// retry the transaction, so those names are included.
+/// Formats a key error as a message. The message includes TiKV's name for the error, because
+/// applications match on these names to decide whether to retry the transaction.
 fn text(error: &KeyError) -> String {
     let tikv_name = match error {
         KeyError::WriteConflict { .. } => "write conflict",
@@ -116,8 +116,8 @@ fn text(error: &KeyError) -> String {
     format!("{tikv_name}: {error}")
 }
 
-/// Converts a key error to protobuf. An error without a dedicated field is sent as `abort`, which
-/// ends the transaction.
+/// Converts a key error to protobuf. An error without a dedicated protobuf field is sent as
+/// `abort`, and the client then aborts the transaction.
 pub(crate) fn key_error(error: KeyError) -> kvrpcpb::KeyError {
     let text = text(&error);
     let mut out = kvrpcpb::KeyError::default();
@@ -146,8 +146,8 @@ pub(crate) fn key_error(error: KeyError) -> kvrpcpb::KeyError {
             out.already_exist = Some(kvrpcpb::AlreadyExist { key });
         }
         KeyError::Deadlock { lock_ts, lock_key, deadlock_key_hash, wait_chain } => {
-            // The second-to-last edge is the one on which another transaction waits for the
-            // requester.
+            // The second-to-last edge of the chain has the key that the requester holds and another
+            // transaction is waiting for.
             let closing = wait_chain.iter().rev().nth(1);
             out.deadlock = Some(kvrpcpb::Deadlock {
                 lock_ts: lock_ts.0,
@@ -241,8 +241,8 @@ pub(crate) fn pair(key: Bytes, found: Result<Bytes, KeyError>) -> kvrpcpb::KvPai
     }
 }
 
-/// Returns the key that an error refers to, or an empty key if it has none. Used for responses that
-/// carry the key next to the error.
+/// Returns the key that an error refers to, or an empty key if the error has no key. Scan responses
+/// need the key, because they return the error in a key-value pair.
 pub(crate) fn key_of(error: &KeyError) -> Bytes {
     match error {
         KeyError::Locked(lock) => lock.key.clone(),

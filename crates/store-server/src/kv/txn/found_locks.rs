@@ -1,7 +1,7 @@
-//! Collects the locks for a lock scan response under the memory quota.
+//! Collects the locks for a lock scan response, subject to the memory quota.
 //!
-//! The response is either complete or rejected. It is never truncated, because clients take a short
-//! response to mean that the region has no more locks.
+//! A response that does not fit in the quota fails instead of being truncated. Clients interpret a
+//! response with fewer locks than the limit as the end of the region's locks.
 
 use std::{future::Future, time::Duration};
 
@@ -18,10 +18,10 @@ use crate::kv::reads::Reads;
 /// A page of locks, and the key to resume from.
 type Page = (Vec<(Bytes, Lock)>, Option<Bytes>);
 
-/// Lists up to `limit` locks in `range`, or all of them if `limit` is 0. `scan_page` is called for
+/// Lists up to `limit` locks in `range`, or all locks if `limit` is 0. `scan_page` is called for
 /// each page with the remaining range and the remaining limit.
 ///
-/// If the memory quota cannot fit the locks, this drops the locks collected so far, waits for quota
+/// If the locks do not fit in the memory quota, drops the locks collected so far, waits for memory
 /// and restarts the scan.
 ///
 /// # Errors
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
     use rpc::admission::memory_quota::MemoryQuota;
 
-    /// Returns a scan function that yields `count` pages of locks, of 256 KiB each.
+    /// Returns a scan function that yields `count` pages, each with 256 KiB of locks.
     fn pages(count: usize) -> impl FnMut(KeyRange, usize) -> Ready<Result<Page, Error>> {
         let key = Bytes::from(vec![b'k'; limits::KEY_BYTES_MAX]);
         // Each lock holds two maximum-size keys: the locked key and the primary.

@@ -1,19 +1,20 @@
 //! Verifies a restricted caller's claims about a transaction.
 //!
-//! In Percolator, any client that encounters a lock resolves it. The store trusts that client about
-//! the current time, the primary key and the transaction's outcome. A read-only or prefix-limited
-//! caller is not trusted in this way:
+//! In Percolator, any client that encounters a lock resolves it. The store normally trusts the
+//! client to report the current time, the primary key and the transaction's outcome. For a
+//! read-only or prefix-limited caller, the store applies these rules instead:
 //!
 //! - The current time comes from the scheduler.
 //! - A lock is committed or rolled back only if its primary records that outcome. The store checks
 //!   the primary itself (`kv/txn/status.rs`).
 //! - A missing primary is rolled back only if an expired lock points to it.
-//! - The store recovers an expired async-commit transaction itself. Until then, the caller sees an
-//!   ordinary live lock.
+//! - The store recovers an expired async-commit transaction itself. Until the transaction expires,
+//!   the caller sees an ordinary live lock.
 //!
-//! A prefix-limited writer is trusted with a *confined* transaction, meaning that all of the
-//! transaction's locks, and all keys that they refer to, are within the prefix. Proving this
-//! requires a search of all stores, so each store caches the locks that such writers created.
+//! A prefix-limited writer is exempt from these rules for a *confined* transaction. A transaction
+//! is confined if all of its locked keys, primaries and secondaries are within the writer's prefix.
+//! Proving confinement requires a search of all stores. To avoid most searches, each store caches
+//! the locks that prefix-limited writers have created.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -46,12 +47,12 @@ use super::{
 };
 use crate::kv::{GET_STEPS, KvService};
 
-/// The maximum time for which the store extrapolates from the last timestamp that it fetched from
-/// the scheduler.
+/// The store estimates the current time from the last timestamp that it fetched from the scheduler.
+/// The estimate advances by at most this duration.
 const EXTRAPOLATE_FOR: Duration = Duration::from_secs(1);
 
-/// How far a timestamp may exceed the extrapolated time before the store fetches a new one. This
-/// covers the latency of the last fetch.
+/// How far a request's timestamp may exceed the estimated time before the store fetches a new
+/// timestamp. The slack allows for the latency of the last fetch.
 const ESTIMATE_SLACK: Duration = Duration::from_millis(20);
 
 /// The remaining TTL to report for a lock that has disappeared or cannot be found. The client
@@ -71,7 +72,7 @@ pub(crate) struct GuardState {
 }
 
 /// A cache of the most recent locks created by prefix-limited writers, stored as keyed hashes. A
-/// cache miss only costs a search of all stores.
+/// cache miss is safe, because the store then falls back to searching all stores.
 #[derive(Debug, Default)]
 struct CreatedLocks {
     current: HashSet<u64>,
@@ -90,7 +91,8 @@ impl GuardState {
         }
     }
 
-    /// Returns true if the cache shows that a writer limited to `space` created the lock `found`.
+    /// Returns true if the cache shows that the lock `found` was created by a writer limited to
+    /// `scope`.
     fn was_created_in(&self, space: &KeyScope, found: &LockInfo) -> bool {
         let hash = self.hasher.hash_one((space, found.lock_version, &found.key));
         let created = lock(&self.created);
@@ -103,7 +105,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns true if the key, primary and secondaries of `lock` are all in `space`.
+/// Returns true if the key, primary and secondaries of `lock` are all in `scope`.
 fn is_inside(space: &KeyScope, lock: &LockInfo) -> bool {
     space.contains_all([&lock.key, &lock.primary_lock].into_iter().chain(&lock.secondaries))
 }
@@ -113,15 +115,16 @@ fn is_inside(space: &KeyScope, lock: &LockInfo) -> bool {
 struct Verified {
     /// The keys to which the claimed outcome may be applied.
     decided: Vec<Bytes>,
-    /// Pessimistic locks that an undecided transaction no longer uses.
+    /// Pessimistic locks that their transaction no longer uses, and that may therefore be released.
     abandoned: Vec<LockInfo>,
 }
 
 impl KvService {
-    /// Rejects a restricted caller's timestamp if the scheduler has not issued it yet.
+    /// Rejects a restricted caller's timestamp if the scheduler has not issued that timestamp yet.
     ///
-    /// A read raises `max_ts`, and async-commit and 1PC transactions commit above `max_ts`. A read
-    /// at a future timestamp would therefore hide other clients' commits until that time.
+    /// A read raises `max_ts`, and async-commit and 1PC transactions commit above `max_ts`. After a
+    /// read at a future timestamp, other clients' commits would therefore be invisible until that
+    /// timestamp is reached.
     pub(crate) async fn check_issued(&self, ts: TimeStamp) -> Result<(), KeyError> {
         if self.limits().is_none() || ts == TimeStamp::MAX {
             return Ok(());
@@ -133,8 +136,8 @@ impl KvService {
         }
         match Box::pin(self.scheduler_time()).await {
             Ok(limit) if limit < ts => Err(KeyError::InTheFuture { ts, limit }),
-            // Allow the read if the scheduler is unavailable. The coarser check that applies to all
-            // callers still bounds the timestamp.
+            // Allow the read if the scheduler is unavailable. The storage layer still applies its
+            // looser timestamp limit to all callers.
             Ok(_) | Err(_) => Ok(()),
         }
     }
@@ -146,8 +149,8 @@ impl KvService {
         Ok(now)
     }
 
-    /// Authorizes a prewrite or pessimistic lock request. Fails if it would modify a lock of a
-    /// transaction that is not confined to the caller's prefix.
+    /// Authorizes a prewrite or pessimistic lock request. Fails if the request would modify an
+    /// existing lock whose transaction is not confined to the caller's prefix.
     pub(crate) async fn admit_locks(
         &self,
         limits: &Limits,
@@ -162,8 +165,8 @@ impl KvService {
         Ok(())
     }
 
-    /// Fails if one of `keys` holds a lock of the transaction `start_ts` and the caller is not
-    /// trusted with that transaction.
+    /// Fails if the transaction `start_ts` has a lock on any of `keys`, unless the transaction is
+    /// confined to the caller's prefix.
     pub(crate) async fn require_own(
         &self,
         limits: &Limits,
@@ -223,8 +226,9 @@ impl KvService {
             .await
     }
 
-    /// Resolves the locks on `keys`, or in the whole region if `keys` is empty. Each transaction's
-    /// outcome in `claims` is verified before it is applied.
+    /// Resolves the locks on `keys`, or in the whole region if `keys` is empty. `claims` maps each
+    /// transaction's start timestamp to its claimed outcome. Each outcome is verified before it is
+    /// applied.
     async fn resolve_verified(
         &self,
         limits: &Limits,
@@ -272,8 +276,8 @@ impl KvService {
                 let txns = [(start_ts, commit_ts)].into();
                 self.write(context, ResolveLocks { keys: decided, txns }).await?;
             }
-            // The transaction may lock or prewrite these keys again in the meantime.
-            // PessimisticRollback does not remove such newer locks.
+            // The transaction may have locked or prewritten these keys again since they were read.
+            // PessimisticRollback is still safe, because it leaves newer locks in place.
             if let Some(latest) = abandoned.iter().map(|lock| lock.lock_for_update_ts).max() {
                 let keys = abandoned.into_iter().map(|lock| lock.key).collect();
                 let for_update_ts = TimeStamp(latest);
@@ -289,8 +293,9 @@ impl KvService {
         Ok(())
     }
 
-    /// Verifies a claim about `locks`, which belong to the transaction `start_ts`. The claim is a
-    /// commit timestamp, zero for a rollback, or `None` for the release of pessimistic locks.
+    /// Verifies the outcome that the caller claims for `locks`. The locks belong to the transaction
+    /// `start_ts`. `claim` is a commit timestamp, zero for a rollback, or `None` to release
+    /// pessimistic locks.
     async fn verify(
         &self,
         limits: &Limits,
@@ -324,8 +329,8 @@ impl KvService {
                 status if is_pessimistic(&lock) && status.frees(&lock, now) => {
                     verified.abandoned.push(lock)
                 }
-                // The client may have seen the primary lock expire. Keep this lock until its own
-                // TTL expires.
+                // The client may have seen the primary lock expire, so the request is not an error.
+                // This lock is left in place until its own TTL expires.
                 Status::Missing if is_pessimistic(&lock) => {}
                 _ => return Err(unproven(limits, start_ts, claim)),
             }
@@ -333,8 +338,9 @@ impl KvService {
         Ok(verified)
     }
 
-    /// Returns true if the caller is a prefix-limited writer and the transaction that holds `locks`
-    /// is confined to its prefix.
+    /// Returns true if the caller is a prefix-limited writer and the transaction `start_ts` is
+    /// confined to the caller's prefix. `locks` are the transaction's locks that have been found so
+    /// far.
     async fn is_trusted(
         &self,
         limits: &Limits,
@@ -351,8 +357,8 @@ impl KvService {
         Ok(self.find_lock(start_ts, |lock| !is_inside(space, lock)).await?.is_none())
     }
 
-    /// Returns true if `locks` is not empty and a writer with the caller's prefix created all of
-    /// them on this store.
+    /// Returns true if `locks` is not empty and the cache shows that every lock was created by a
+    /// writer with the caller's prefix.
     fn are_created_by(&self, limits: &Limits, locks: &[LockInfo]) -> bool {
         let Some(space) = limits.writable_scope() else { return false };
         !locks.is_empty() && locks.iter().all(|lock| self.guard().was_created_in(space, lock))
@@ -377,7 +383,7 @@ impl KvService {
         Ok(self.read_mvcc(context, steps, read_fn).await?)
     }
 
-    /// Checks that `keys` are valid and in the request's region. Returns them in their original
+    /// Checks that `keys` are valid and in the request's region. Returns the keys in their original
     /// order, without duplicates.
     fn checked_keys(
         &self,
@@ -390,8 +396,8 @@ impl KvService {
         if let (Some(first), Some(last)) = (keys.iter().min(), keys.iter().max()) {
             let range = KeyRange { start: first.clone(), end: [&last[..], &[0]].concat().into() };
             match self.storage().check_txn_range(context, &range) {
-                // The scheduler may not know about the split yet. The subsequent `read_mvcc` call
-                // returns this error once it does.
+                // Ignore a stale epoch here. The subsequent `read_mvcc` call returns the same
+                // error, but first waits for the scheduler to learn of the split.
                 Err(storage::Error::Region(types::RegionError::EpochNotMatch { .. })) => {}
                 checked => checked?,
             }
@@ -415,8 +421,8 @@ impl KvService {
             let keys = std::slice::from_ref(requested_key);
             let locks =
                 self.locks_on(&context, keys, move |lock| lock.start_ts == start_ts).await?;
-            // Searching all stores is only worth the cost if the client is rolling back its own
-            // transaction before the TTL expires.
+            // `is_trusted` may search all stores. Do that only if the client requests a rollback
+            // regardless of the TTL, as a client does for its own transaction.
             let ends_early = request.current_ts == TimeStamp::MAX.0;
             if self.are_created_by(limits, &locks)
                 || (ends_early && self.is_trusted(limits, start_ts, &locks).await?)
@@ -456,8 +462,8 @@ impl KvService {
                 Some(encountered) => encountered,
                 None => return Ok(Some(retry())),
             },
-            // Stores running an older version do not redact the primary key, so the caller may know
-            // it.
+            // The caller may know a primary outside its prefix, because stores running an older
+            // version do not redact primaries.
             Primary::Outside => {
                 let encountered = self
                     .find_lock(start_ts, |lock| is_own(lock) && lock.primary_lock == requested_key);
@@ -512,8 +518,9 @@ impl KvService {
         let (context, start_ts) =
             (context(request.context.as_ref()), TimeStamp(request.start_version));
         let keys = self.checked_keys(&context, &request.keys)?;
-        // CheckSecondaryLocks stops at the first key without a prewrite lock, and rolls that key
-        // back unless it has a commit or rollback record. Find the key that it would roll back.
+        // CheckSecondaryLocks stops at the first key without a prewrite lock. It rolls that key
+        // back, unless the key already has a commit or rollback record. Find the key that the
+        // command would roll back, if any.
         let read_fn = move |snapshot: &dyn Snapshot, _: &Region| {
             let mut reader = Reader::new(snapshot);
             for user_key in &keys {
@@ -554,7 +561,7 @@ impl KvService {
     }
 }
 
-/// Builds the error for a claim that the transaction's primary does not confirm.
+/// Builds the error for a claimed outcome that the transaction's primary does not confirm.
 fn unproven(limits: &Limits, start_ts: TimeStamp, claim: Option<TimeStamp>) -> Failure {
     let operation = match claim {
         None => format!("release the locks of transaction {start_ts}"),
@@ -582,8 +589,8 @@ fn outcome(
     }
 }
 
-/// Builds the response to a request for a primary inside the caller's prefix, when no lock proves
-/// that the transaction has expired.
+/// Builds the CheckTxnStatus response for a primary inside the caller's prefix. Used when the
+/// response depends only on the primary's `status`, and not on another lock of the transaction.
 fn direct_response(
     request: &CheckTxnStatusRequest,
     status: Status,
@@ -616,9 +623,9 @@ fn finished_response(action: Action) -> CheckTxnStatusResponse {
     CheckTxnStatusResponse { action: action.into(), ..Default::default() }
 }
 
-/// Builds the response for a live transaction. The returned lock contains only the requested key
-/// and hides async commit, so the client cannot learn other keys and does not start its own
-/// recovery.
+/// Builds the response for a live transaction. The returned lock contains no key other than the
+/// requested key, so the client cannot learn other keys. The lock is also not marked as async
+/// commit, so the client does not try to recover the transaction itself.
 fn live_response(
     request: &CheckTxnStatusRequest,
     lock: &LockInfo,
@@ -644,8 +651,8 @@ fn live_response(
     }
 }
 
-/// Builds a response that shows the transaction as about to expire, so that the client soon retries
-/// the request that encountered the lock.
+/// Builds a response that reports the transaction as about to expire. The client then backs off
+/// only briefly before it retries its original request.
 fn retry_soon(request: &CheckTxnStatusRequest, now: TimeStamp) -> CheckTxnStatusResponse {
     let age = now.physical_ms().saturating_sub(TimeStamp(request.lock_ts).physical_ms());
     let lock = LockInfo { lock_ttl: age + RETRY_AFTER_MS, ..LockInfo::default() };

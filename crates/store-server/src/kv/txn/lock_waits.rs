@@ -12,7 +12,7 @@ use crate::kv::KvService;
 /// The lock wait context of one pessimistic lock request.
 pub(crate) struct LockWaiter<'a> {
     pub(crate) kv: &'a KvService,
-    /// The request's resource group tag, which a deadlock error reports in its wait chain.
+    /// The request's resource group tag. A deadlock error includes the tag in its wait chain.
     pub(crate) tag: Bytes,
 }
 
@@ -51,9 +51,9 @@ impl LockWaitEnv for LockWaiter<'_> {
                     tokio::time::sleep(Duration::from_millis(end_ms - now_ms)).await;
                     now_ms = end_ms;
                 }
-                // Heartbeats extend only the primary lock, so check its TTL. Waiters must keep
-                // waiting while the transaction is live. Otherwise they would retry in a tight
-                // loop, and their deadlocks would go undetected.
+                // Transaction heartbeats extend only the primary lock, so check the primary's TTL.
+                // A waiter must keep waiting while the transaction is live. If it woke up early, it
+                // would retry in a tight loop and deadlocks would go undetected.
                 match self.kv.peek_status(&locked.primary, locked.start_ts).await {
                     Ok(Status::Live { lock, .. }) if now_ms < end(lock.lock_ttl) => {
                         end_ms = end(lock.lock_ttl);

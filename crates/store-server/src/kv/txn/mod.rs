@@ -1,9 +1,10 @@
 //! Handlers for transactional requests, with one async function per RPC as in `kv/mod.rs`.
 //!
 //! The handlers convert requests to commands and results to responses. The command logic is in
-//! `txn::commands`, and the executor in `storage` runs it. A key error that applies to the whole
-//! request is set in the response's `error` field. If the response has pairs, the error is also
-//! returned as a pair, because client-rust checks only the pairs.
+//! `txn::commands`, and the executor in `storage` runs the commands. A key error that applies to
+//! the whole request is set in the response's `error` field. If the response type has key-value
+//! pairs, the error is also returned in a pair, because client-rust checks only the pairs for
+//! errors.
 //!
 //! Requests from read-only or prefix-limited callers are first verified by `kv/txn/guard.rs`.
 
@@ -58,7 +59,8 @@ use super::{
 /// How to respond to a commit of a key that was never prewritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnMissing {
-    /// Report that the lock was not found. TiKV clients rely on this to detect a lost prewrite.
+    /// Report that the lock was not found. TiKV clients rely on this error to detect a lost
+    /// prewrite.
     Fail,
     /// Report success without writing anything, as the TinyKV course tests expect.
     Succeed,
@@ -93,8 +95,8 @@ impl KvService {
                     offload_if_large(value.len()).await;
                     Ok(Ok(Some((at, value))))
                 }
-                // The memory quota cannot fit this value right now. Wait for quota and read it
-                // again.
+                // The value does not fit in the memory quota right now. Wait for memory and read
+                // the value again.
                 None => {
                     let key = key.clone();
                     let find =
@@ -104,10 +106,10 @@ impl KvService {
                               _: &Region| read.find(snapshot, &key);
                     let got =
                         self.read_as_of(request.context.clone(), request.version, wanted, find);
-                    let held = |(got, held): (Result<Option<_>, _>, Reservation)| {
+                    let attach_memory = |(got, held): (Result<Option<_>, _>, Reservation)| {
                         got.map(|found| found.map(|(at, value)| (at, held.keep(value))))
                     };
-                    self.await_split_reports(pin!(got)).await.map(held)
+                    self.await_split_reports(pin!(got)).await.map(attach_memory)
                 }
             },
             got => got,
@@ -188,8 +190,8 @@ impl KvService {
         }
     }
 
-    /// Runs `read` at `version`, inline if it is short and in the read pool otherwise. `read` may
-    /// be called several times, and must start from scratch each time.
+    /// Runs `read` at the timestamp `version`. A short read runs inline, and a long read runs in
+    /// the read pool. `read` may be called several times, and must start from scratch each time.
     ///
     /// Returns the result and its memory reservation. The inner error is a key error, such as a
     /// lock.
@@ -222,8 +224,9 @@ impl KvService {
                 Err(error) => return Ok((Err(error), self.reads().memory().begin())),
             };
             let keep_view = use_read_index || !view.is_leased();
-            // Drop the snapshot if the read has to queue and can take a new one under the lease. A
-            // snapshot held while waiting would keep all concurrent writes in memory.
+            // If the read must queue for the read pool, drop the view now and take a new one under
+            // the leader lease later. A snapshot held while waiting would keep all concurrent
+            // writes in memory. A view that required a ReadIndex cannot be retaken, so it is kept.
             let mut kept = Some(view).filter(|_| keep_view || steps <= STEPS_INLINE);
             let (context, read) = (Arc::clone(&context), Arc::clone(&read));
             let storage = self.storage().clone();
@@ -365,7 +368,8 @@ impl KvService {
         self.check_txn_status_as_sent(request, ttl_rule).await
     }
 
-    /// Executes the request without verifying the caller's claims.
+    /// Executes a CheckTxnStatus request directly, bypassing the checks for restricted callers in
+    /// `guard.rs`.
     pub(crate) async fn check_txn_status_as_sent(
         &self,
         request: CheckTxnStatusRequest,
@@ -429,7 +433,8 @@ impl KvService {
         self.check_secondary_locks_as_sent(request).await
     }
 
-    /// Executes the request without verifying the caller's claims.
+    /// Executes a CheckSecondaryLocks request directly, bypassing the checks for restricted callers
+    /// in `guard.rs`.
     pub(crate) async fn check_secondary_locks_as_sent(
         &self,
         request: CheckSecondaryLocksRequest,
@@ -661,8 +666,9 @@ fn into_response<T, A: KeyErrorResponse>(
     }
 }
 
-/// Clears `committed_locks` for a read that must return commit timestamps. Such a read cannot take
-/// values from locks, because a lock does not record the commit timestamp.
+/// Clears `committed_locks` for a read that must return commit timestamps. The field lets a read
+/// take a value directly from the lock of a committed transaction, but a lock does not record the
+/// commit timestamp.
 fn clear_committed_locks(context: &mut Option<Context>) {
     if let Some(context) = context {
         context.committed_locks.clear();
@@ -671,8 +677,9 @@ fn clear_committed_locks(context: &mut Option<Context>) {
 
 fn prewrite(request: PrewriteRequest, is_retry: bool) -> Result<Prewrite, String> {
     let actions: Vec<_> = request.pessimistic_actions().collect();
-    // client-rust splits a request by region but leaves the full action list in each sub-request.
-    // Like TiKV, use the leading actions and ignore the rest.
+    // client-rust splits a prewrite by region, but copies the full `pessimistic_actions` list into
+    // each sub-request. Like TiKV, match actions to mutations by index and ignore any extra
+    // actions.
     if !actions.is_empty() && actions.len() < request.mutations.len() {
         return Err(
             "pessimistic_actions must be empty or have an entry for each mutation".to_owned()

@@ -45,8 +45,8 @@ impl KvService {
         }
     }
 
-    /// Finds a key in the region that the given transaction locked, committed or rolled back, and
-    /// returns all of the key's MVCC data. The response is empty if there is no such key.
+    /// Finds a key in the region that the given transaction locked, committed or rolled back.
+    /// Returns all MVCC data of that key, or an empty response if there is no such key.
     pub(crate) async fn mvcc_get_by_start_ts(
         &self,
         request: MvccGetByStartTsRequest,

@@ -1,7 +1,7 @@
 //! Transactional requests that a store sends on its own behalf, to itself or to other stores.
 //!
-//! These requests use the TiKV protocol and the store's own certificate, so stores running older
-//! versions can serve them too.
+//! These requests use the standard TiKV RPCs, so stores running older versions can serve them too.
+//! They are authorized with the store's own certificate.
 
 use std::{
     collections::BTreeMap,
@@ -36,7 +36,8 @@ use crate::{
 /// The timeout for a request to another store.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The number of attempts before the client is told to retry, and the delay between attempts.
+/// The number of attempts to reach a region's leader, and the delay between attempts. After the
+/// last attempt, the client gets `ServerIsBusy`.
 const ATTEMPTS: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -134,7 +135,8 @@ impl LeaderRequest for CheckSecondaryLocksRequest {
     }
 }
 
-/// Local execution supports only requests that list their keys and resolve a single transaction.
+/// `run_local` supports only ResolveLock requests that list their keys and resolve a single
+/// transaction.
 impl LeaderRequest for ResolveLockRequest {
     type Response = ResolveLockResponse;
 
@@ -152,8 +154,8 @@ impl LeaderRequest for ResolveLockRequest {
 
 impl KvService {
     /// Sends a request to the leader of the region that contains `keys[0]`. `keys` must be sorted
-    /// and non-empty. `build` receives the leading keys that are in this region. Returns the
-    /// response and the number of keys that it covers.
+    /// and non-empty. `build` creates the request from the leading keys that fall in that region.
+    /// Returns the response and the number of keys that were passed to `build`.
     pub(crate) async fn call_leader<Q: LeaderRequest>(
         &self,
         keys: &[Bytes],
@@ -175,8 +177,8 @@ impl KvService {
             match response {
                 Ok(response) => match response.region_error() {
                     None => return Ok((response, count.max(1))),
-                    // Omit the region error's message, which may contain a key that the client must
-                    // not see.
+                    // Omit the region error's message, because it may contain a key outside the
+                    // caller's prefix.
                     Some(_) => cause = format!("store {store} returned a region error"),
                 },
                 Err(error) => cause = error,
@@ -185,8 +187,7 @@ impl KvService {
         Err(Failure::busy(cause))
     }
 
-    /// Searches all stores for a lock of the transaction `start_ts` that matches
-    /// `snapshot_requested`.
+    /// Searches all stores for a lock of the transaction `start_ts` that matches `filter`.
     ///
     /// Unreachable stores are skipped, because their regions have replicas on other stores. A
     /// lagging replica may report a lock that has already been resolved.

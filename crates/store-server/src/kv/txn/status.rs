@@ -1,4 +1,5 @@
-//! Determines a transaction's status from its primary key, as a well-behaved client would.
+//! Determines a transaction's status from its primary key, using the same protocol as a
+//! well-behaved client.
 //!
 //! These functions resolve a transaction only if its TTL has expired as of `now`. Callers must not
 //! use an unverified client timestamp for `now`.
@@ -23,16 +24,16 @@ pub(crate) enum Status {
     Live { lock: Box<LockInfo>, action: Action },
     /// The key holds neither a lock nor a record of the transaction.
     Missing,
-    /// The key held an expired pessimistic primary lock, which this check removed without writing a
-    /// rollback record.
+    /// The key held an expired pessimistic primary lock. This check removed the lock without
+    /// writing a rollback record.
     Released,
     /// The key holds a lock of the transaction that points to a different primary.
     NotPrimary(Box<LockInfo>),
 }
 
 impl Status {
-    /// Returns true if the key has not been prewritten, so it does not yet determine the
-    /// transaction's outcome.
+    /// Returns true if the key has not been prewritten. The transaction's outcome is then still
+    /// undecided.
     pub(crate) fn is_unwritten(&self) -> bool {
         match self {
             Status::Missing | Status::Released => true,
@@ -41,12 +42,13 @@ impl Status {
         }
     }
 
-    /// Returns true if this status of the primary shows that the pessimistic `lock` is no longer in
-    /// use.
+    /// Returns true if the pessimistic `lock` may be released. `self` must be the status of the
+    /// lock's primary.
     pub(crate) fn frees(&self, lock: &LockInfo, now: TimeStamp) -> bool {
         match self {
             Status::Live { .. } => false,
-            // The request for the primary lock may still be in flight.
+            // The request that locks the primary may still be in flight, so wait until `lock` has
+            // expired.
             Status::Missing => is_expired(lock, now),
             _ => true,
         }
@@ -84,9 +86,9 @@ impl KvService {
         self.send_status_request(status_request(key, start_ts, TimeStamp::ZERO)).await
     }
 
-    /// Returns the transaction's status at `primary`, first resolving the transaction if its
-    /// primary lock has expired. If `reader_ts` is non-zero, a live transaction's `min_commit_ts`
-    /// is pushed above it.
+    /// Returns the transaction's status at `primary`. If the primary lock has expired, resolves the
+    /// transaction first. If `reader_ts` is non-zero, pushes a live transaction's `min_commit_ts`
+    /// above `reader_ts`.
     pub(crate) async fn status_at(
         &self,
         primary: &Bytes,
@@ -106,9 +108,9 @@ impl KvService {
         }
     }
 
-    /// Like [`status_at`](Self::status_at), but for the transaction that holds `lock`. If the
-    /// primary has not been prewritten and `lock` is an expired prewrite lock, the transaction has
-    /// timed out and is rolled back.
+    /// Returns the status of the transaction that holds `lock`, as [`status_at`](Self::status_at)
+    /// does for the lock's primary. In addition, rolls the transaction back if `lock` is an expired
+    /// prewrite lock and the primary has not been prewritten.
     pub(crate) async fn status_of(
         &self,
         lock: &LockInfo,
@@ -129,7 +131,7 @@ impl KvService {
     }
 
     /// Determines the outcome of an expired async-commit transaction from its secondaries, and
-    /// records the outcome at its primary.
+    /// records the outcome at the primary.
     async fn recover_async_commit(
         &self,
         primary: &LockInfo,
@@ -153,13 +155,14 @@ impl KvService {
                 return Err(Failure::Key(error));
             }
             if found.locks.len() < count {
-                // One of the keys is already committed, or can no longer be prewritten.
+                // A secondary has no lock. Either it is already committed, or it has been rolled
+                // back and `commit_ts` is zero.
                 commit_version = found.commit_ts;
                 break;
             }
             if found.locks.iter().any(|lock| !lock.use_async_commit) {
                 // The transaction fell back to two-phase commit, so the primary alone determines
-                // its outcome.
+                // the outcome.
                 return self
                     .send_status_request(CheckTxnStatusRequest {
                         force_sync_commit: true,

@@ -260,8 +260,8 @@ async fn rejects_corrupt_missing_or_duplicate_parts() {
     assert_eq!(receiver.events().messages.len(), 1);
 }
 
-/// A store stops when it finds an invalid snapshot file of its own, so it must reject such
-/// snapshots on arrival.
+/// The receiver must reject an inconsistent snapshot on arrival, because a store treats an invalid
+/// snapshot file on its own disk as a fatal error.
 #[tokio::test]
 async fn rejects_snapshot_that_mismatches_its_message() {
     let (_sender, receiver) = pair().await;

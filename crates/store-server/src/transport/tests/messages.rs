@@ -13,7 +13,7 @@ pub(crate) fn peer(region: u64, store: StoreId) -> Peer {
     Peer { id: PeerId(region * 10 + store.0), store_id: store, role: PeerRole::Voter }
 }
 
-/// Builds a Raft message for `region` from [`OWN`] to `to`.
+/// Builds a Raft message for `region` from the store [`SENDER`] to the store `to`.
 pub(crate) fn raft(region: u64, to: StoreId, body: MessageBody) -> StoreMessage {
     let (from, to) = (peer(region, OWN), peer(region, to));
     let message = Message { from: from.id.0, to: to.id.0, term: 1, body };
@@ -27,7 +27,7 @@ pub(crate) fn append(region: u64, to: StoreId, data: Bytes) -> StoreMessage {
     raft(region, to, MessageBody::Append { index: 5, log_term: 1, entries, commit: 5 })
 }
 
-/// Builds an append without entries, which only advances the commit index.
+/// Builds an append that has no entries and only advances the commit index.
 pub(crate) fn commit(region: u64, to: StoreId) -> StoreMessage {
     let entries = Vec::new();
     raft(region, to, MessageBody::Append { index: 6, log_term: 1, entries, commit: 6 })
@@ -38,8 +38,8 @@ pub(crate) fn heartbeat(region: u64, to: StoreId) -> StoreMessage {
     raft(region, to, MessageBody::Heartbeat { commit: 5, round: 1 })
 }
 
-/// Builds a heartbeat response that is tagged with `number`. Dropping it does not mark the peer as
-/// unreachable.
+/// Builds a heartbeat response that is tagged with `number`. If the transport drops this message,
+/// the peer is not reported as unreachable.
 pub(crate) fn numbered(region: u64, to: StoreId, number: u64) -> StoreMessage {
     raft(region, to, MessageBody::HeartbeatResponse { round: number })
 }

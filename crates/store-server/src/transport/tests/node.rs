@@ -1,5 +1,5 @@
-//! Test stores for the transport. Each has a transport, its gRPC service on a loopback port and a
-//! recording inbox, but no regions.
+//! Test stores for the transport. A test store has a transport, a gRPC service on a loopback port
+//! and a recording inbox, but no regions.
 
 use std::{
     collections::BTreeMap,
@@ -182,8 +182,8 @@ impl Node {
         self.transport.counters().get(counter)
     }
 
-    /// Repeatedly sends the result of `message`, like Raft's retransmissions, until `done`
-    /// completes.
+    /// Calls `message` and sends the result every 20 ms until `done` completes. This imitates
+    /// Raft's retransmissions.
     pub(super) async fn send_until<T>(
         &self,
         message: impl Fn() -> StoreMessage,
@@ -199,12 +199,13 @@ impl Node {
         }
     }
 
-    /// Returns a raw gRPC client for this store's service, which can send arbitrary data.
+    /// Returns a raw gRPC client for this store's service. Tests use the client to send malformed
+    /// data.
     pub(super) async fn client(&self) -> StoreTransportClient<Channel> {
         StoreTransportClient::new(connect::dial(&self.address, &Security::default()).await.unwrap())
     }
 
-    /// Returns a valid hello from [`OWN`] to this store.
+    /// Returns a valid hello from the store [`SENDER`] to this store.
     pub(super) fn hello(&self) -> StreamHello {
         StreamHello {
             version: *wire::VERSIONS.end(),
@@ -286,8 +287,8 @@ pub(super) struct TestSnapshot {
     pub(super) descriptor: Descriptor,
 }
 
-/// Builds the message and descriptor for a snapshot of `region` that has `bytes` bytes and is
-/// addressed to the peer on `to`.
+/// Builds the message and descriptor for a snapshot of `region`. The snapshot's size is `bytes`,
+/// and it is addressed to the peer on the store `to`.
 pub(super) fn describe(region: u64, to: StoreId, bytes: u64) -> TestSnapshot {
     let applied = ApplyState { index: 9, term: 1 };
     let peers = vec![peer(region, OWN), peer(region, to)];

@@ -94,8 +94,8 @@ async fn reports_unreachable_then_reconnects_to_new_address() {
         .await;
 }
 
-/// With backoff alone, a store would reconnect about 30 times per minute and this test would time
-/// out.
+/// Waits for 200 connection attempts. If `notify_alive` did not skip the backoff, the sender would
+/// make only about 30 attempts per minute and the test would time out.
 #[tokio::test]
 async fn alive_notification_skips_reconnect_backoff() {
     let addresses = AddressBook::default();
@@ -113,7 +113,8 @@ async fn address_is_resolved_again_only_after_dial_failure() {
     let (sender, receiver, addresses) = pair().await;
     sender.transport.send(vec![heartbeat(1, OTHER)]);
     receiver.wait_for_events(|events| !events.messages.is_empty()).await;
-    // The receiver closes the stream because of this message, but keeps its address.
+    // This message has the wrong source store, so the receiver closes the stream. The receiver's
+    // address does not change.
     let mut wrong = heartbeat(2, OTHER);
     wrong.from.store_id = StoreId(9);
     sender.transport.send(vec![wrong]);

@@ -60,8 +60,8 @@ fn snapshot() -> impl Strategy<Value = Snapshot> {
     })
 }
 
-/// Generates every Raft message variant. A new variant must be added both to `to_wire` and here
-/// (see [`strategy_covers_every_variant`]).
+/// Generates every Raft message variant. A new variant must be added both to `raft_to_wire` and to
+/// this strategy (see [`strategy_covers_every_variant`]).
 fn raft_body() -> impl Strategy<Value = MessageBody> {
     let numbers = || (any::<u64>(), any::<u64>(), any::<u64>(), any::<u64>());
     let hint = (any::<u64>(), any::<u64>()).prop_map(|(index, term)| RejectHint { index, term });
@@ -170,9 +170,9 @@ proptest! {
     #[test]
     fn messages_round_trip(sent in vec(any_message(), 0..8)) {
         prop_assert_eq!(messages(payload(&sent)).unwrap(), sent.clone());
-        for one in sent {
-            let alone = Bytes::from(to_wire(one.clone()).encode_to_vec());
-            prop_assert_eq!(message(alone).unwrap(), one);
+        for expected in sent {
+            let encoded = Bytes::from(to_wire(expected.clone()).encode_to_vec());
+            prop_assert_eq!(message(encoded).unwrap(), expected);
         }
     }
 
@@ -193,13 +193,13 @@ proptest! {
         at in any::<prop::sample::Index>(),
         flip in 1..=255u8,
     ) {
-        let whole = payload(&sent);
-        let mut bytes = whole.to_vec();
+        let intact = payload(&sent);
+        let mut bytes = intact.to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= flip;
         let _ = messages(Bytes::from(bytes.clone()));
-        prop_assert!(check(&bytes, crc32c::crc32c(&whole)).is_err());
-        let _ = messages(whole.slice(..at));
+        prop_assert!(check(&bytes, crc32c::crc32c(&intact)).is_err());
+        let _ = messages(intact.slice(..at));
     }
 }
 
