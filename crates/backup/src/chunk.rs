@@ -1,7 +1,7 @@
 //! Chunks: sorted runs of key-value pairs, stored once under their content hash.
 //!
 //! The hash covers the uncompressed pairs rather than the file. A later release can therefore
-//! change the compression without changing chunk ids.
+//! change the compression without changing chunk IDs.
 
 use std::{fmt, str::FromStr};
 
@@ -13,7 +13,7 @@ use types::{
     typed,
 };
 
-/// The chunk format version that this build writes. It is also the newest version it can read.
+/// The chunk format version that this build writes, and the newest version that it can read.
 const VERSION: u8 = 1;
 
 /// The encoding overhead per pair in bytes: key length, value length and expiry time.
@@ -34,7 +34,7 @@ enum Compression {
 pub struct ChunkId(pub [u8; 32]);
 
 impl ChunkId {
-    /// Computes the id of a chunk from its uncompressed contents.
+    /// Computes the ID of a chunk from its uncompressed contents.
     pub fn of(contents: &[u8]) -> ChunkId {
         ChunkId(Sha256::digest(contents).into())
     }
@@ -68,8 +68,8 @@ impl FromStr for ChunkId {
 pub struct Chunk {
     /// The content hash that names the chunk's file.
     pub id: ChunkId,
-    /// The inclusive lower bound of the chunk's keys. The range ends at the start of the next
-    /// chunk, or at the end of the section.
+    /// The inclusive lower bound of the chunk's keys. The chunk's key range ends at the start of
+    /// the next chunk, or at the end of the section.
     pub start: Bytes,
     /// The number of pairs in the chunk.
     pub pairs: u64,

@@ -1,8 +1,8 @@
 //! Content-defined chunking of sorted key-value pairs.
 //!
-//! The hash of a key decides whether a new chunk starts at that key. The probability is
-//! proportional to the size of the pair, so chunks average [`TARGET_BYTES`] for any pair size. The
-//! decision does not depend on other keys. An insert or update therefore only affects the
+//! The hash of a key decides whether a new chunk starts at that key. The probability of a boundary
+//! is proportional to the size of the pair, so chunks average [`TARGET_BYTES`] for any pair size.
+//! The decision does not depend on other keys. An insert or update therefore only affects the
 //! surrounding chunk, and all other chunks are deduplicated.
 
 use client::ExpiringPair;
@@ -14,8 +14,8 @@ use crate::chunk::{self, Chunk, ChunkId};
 /// The average chunk size. Smaller chunks deduplicate better, but produce more files.
 pub(crate) const TARGET_BYTES: u64 = 4 << 20;
 
-/// The maximum chunk size, which bounds memory use because several chunks are buffered
-/// concurrently. Only a chunk with a single pair can be larger.
+/// The maximum chunk size. Several chunks are buffered concurrently, so this limit bounds memory
+/// use. Only a chunk with a single pair can be larger.
 pub(crate) const MAX_BYTES: u64 = 4 * TARGET_BYTES;
 
 /// Splits the pairs of a section into chunks.

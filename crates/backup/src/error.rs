@@ -19,7 +19,8 @@ pub enum Error {
         /// The cause of the failure.
         reason: String,
     },
-    /// The object store ignores a precondition, so its lock would not exclude other writers.
+    /// The object store ignores a precondition header, so the repository lock would not exclude
+    /// other writers.
     #[error("cannot lock {name}: the server ignores {header} on writes")]
     Unconditional {
         /// The location of the repository.
@@ -51,8 +52,7 @@ pub enum Error {
     #[error("another backup or prune is writing to {0}")]
     InUse(String),
     /// The restore's target range contains a key that conflicts with the backup.
-    #[error("key {} exists in the cluster, but is missing from the backup or has a different value in \
-         it", display(.0))]
+    #[error("key {} exists in the cluster, but the backup lacks this key or has a different value for it", display(.0))]
     Conflict(Bytes),
     /// The backup holds keys for which the cluster has no matching keyspace.
     #[error("{0}")]

@@ -8,7 +8,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `chunk.rs` | chunk encoding and chunk ids |
+//! | `chunk.rs` | chunk encoding and chunk IDs |
 //! | `chunker.rs` | content-defined chunk boundaries |
 //! | `manifest.rs` | manifest encoding, and the key ranges still to be backed up |
 //! | `target.rs` | key prefix rewriting, and the diff between a backup and a cluster |

@@ -5,8 +5,8 @@
 //! one region.
 //!
 //! A running backup writes a checkpoint file whenever it completes sections. A checkpoint is a
-//! manifest that contains only those sections. To resume, a later run merges the checkpoints and
-//! reads the remaining gaps.
+//! manifest that contains only the newly completed sections. To resume, a later run merges the
+//! checkpoints and reads the remaining gaps.
 
 use client::{Keyspace, KeyspaceState, keyspace};
 use types::{
@@ -21,7 +21,7 @@ use crate::chunk::{Chunk, ChunkId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KeyForm {
-    /// Keys have no keyspace prefix. For a v2 cluster, such a backup holds only the keyspace
+    /// Keys have no keyspace prefix. A backup of a v2 cluster in this form holds only the keyspace
     /// `DEFAULT`.
     User = 1,
     /// Keys of a v2 cluster with their prefixes. The backup holds every keyspace and the SQL keys.
@@ -68,12 +68,12 @@ impl Space {
 /// Identifies the source cluster and the timestamp of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The id of the source cluster.
+    /// The ID of the source cluster.
     pub cluster: ClusterId,
     /// The API mode of the source cluster.
     pub api: ApiMode,
-    /// The backup timestamp. Transactional data is a snapshot at this timestamp. Raw data was read
-    /// at this time or later.
+    /// The backup timestamp. Transactional data is a snapshot at this timestamp. Raw data is read
+    /// no earlier than this timestamp.
     pub backup_ts: TimeStamp,
     /// Whether keys have their keyspace prefix.
     pub keys: KeyForm,
@@ -86,8 +86,8 @@ impl Header {
         Header { cluster, api, backup_ts, keys }
     }
 
-    /// Returns true if the backup lacks the SQL keys and every keyspace except `DEFAULT`. This
-    /// applies to format 1 backups of a v2 cluster.
+    /// Returns true for a format 1 backup of a v2 cluster. Format 1 omits the SQL keys and every
+    /// keyspace except `DEFAULT`.
     pub fn is_partial(&self) -> bool {
         self.api == ApiMode::V2 && self.keys == KeyForm::User
     }
@@ -123,8 +123,8 @@ impl Header {
 pub struct Section {
     /// The transactional data or raw column family that the section belongs to.
     pub space: Space,
-    /// The key range, in the backup's [`KeyForm`]. A key in this range that is in no chunk did not
-    /// exist.
+    /// The key range, in the backup's [`KeyForm`]. If no chunk contains a key of this range, the
+    /// key did not exist when the range was read.
     pub range: KeyRange,
     /// For raw data, the time of the read in Unix milliseconds, from the clock of the machine that
     /// ran the backup. Zero for transactional data.
@@ -138,9 +138,9 @@ pub struct Section {
 pub struct Manifest {
     /// The source cluster and backup timestamp.
     pub header: Header,
-    /// The sections, sorted by space and start key.
+    /// The sections, sorted by key set and start key.
     pub sections: Vec<Section>,
-    /// The cluster's keyspaces, sorted by id. Empty unless the keys are in [`KeyForm::Full`].
+    /// The cluster's keyspaces, sorted by ID. Empty unless the keys are in [`KeyForm::Full`].
     pub keyspaces: Vec<Keyspace>,
 }
 
@@ -156,14 +156,14 @@ impl Manifest {
         self.sections.sort_by(|a, b| (a.space, &a.range.start).cmp(&(b.space, &b.range.start)));
     }
 
-    /// Returns the key ranges of `space` that no section covers.
+    /// Returns the key ranges of `key_set` that no section covers.
     pub fn gaps(&self, space: Space) -> Vec<KeyRange> {
         let sections = self.sections.iter().filter(|section| section.space == space);
         subtract(&self.header.ranges(space.kind()), sections.map(|section| &section.range))
     }
 
-    /// Checks that the manifest describes a complete backup. Returns a description of the defect if
-    /// sections overlap or leave gaps.
+    /// Returns a description of the problem if the sections overlap or leave gaps, or `None` if the
+    /// manifest describes a complete backup.
     pub fn defect(&self) -> Option<&'static str> {
         if !self.is_in_order() {
             return Some("the manifest has overlapping sections");

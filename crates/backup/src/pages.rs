@@ -1,13 +1,14 @@
 //! Adaptive page sizing for range scans.
 //!
 //! A store rejects a scan if the response would be too large, and pair sizes are not known in
-//! advance. A scan therefore starts with a small limit and adapts it to the pair sizes of the
-//! previous page. It reduces the limit after a rejection.
+//! advance. A scan therefore starts with a small limit and adapts the limit to the pair sizes of
+//! the previous page. After a rejection, the scan reduces the limit.
 
 use client::Pair;
 use types::{Bytes, KeyRange, limits};
 
-/// The target page size in bytes, assuming that pairs are as large as in the previous page.
+/// The target page size in bytes. The scan limit is derived from this size and from the average
+/// pair size of the previous page.
 const PAGE_BYTES: usize = 4 << 20;
 
 /// The scan limit for the first page.

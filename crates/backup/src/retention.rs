@@ -9,9 +9,9 @@ use crate::{ChunkId, Manifest};
 /// Returns the backups taken before `oldest_ms` (Unix time), except the newest backup of each
 /// cluster.
 ///
-/// Retention is per cluster, so that the backups of a rebuilt, empty cluster cannot displace the
-/// last backup of the lost one. The clusters in `forgotten` lose their newest backup too, unless it
-/// is the newest in the repository.
+/// Retention is per cluster. If a lost cluster is replaced by a new, empty cluster, the new backups
+/// therefore cannot displace the last backup of the lost cluster. For a cluster in `forgotten`, the
+/// newest backup can expire too, unless that backup is the newest in the whole repository.
 pub(crate) fn expired<'a>(
     backups: &'a [Manifest],
     oldest_ms: u64,
@@ -32,7 +32,7 @@ pub(crate) fn expired<'a>(
     backups.iter().filter(is_expired).collect()
 }
 
-/// Returns the `chunks` that no manifest in `kept` references.
+/// Returns the `chunks` that no manifest in `retained` references.
 pub(crate) fn unreferenced<'a>(
     mut chunks: BTreeSet<ChunkId>,
     kept: impl IntoIterator<Item = &'a Manifest>,

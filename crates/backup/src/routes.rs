@@ -1,8 +1,8 @@
 //! Maps the key ranges of a backup to their destinations in a cluster.
 //!
-//! Keyspaces are matched by name, because clients address them by name. A keyspace that the cluster
-//! lacks is created, with its original id if that id is free. A restore never touches a keyspace
-//! that is not listed in the backup.
+//! Keyspaces are matched by name, because clients address them by name. If the cluster lacks a
+//! keyspace, the restore creates it, and reuses the original ID if that ID is free. A restore never
+//! touches a keyspace that is not listed in the backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,11 +45,11 @@ pub(crate) struct Routes {
     pub(crate) skipped: Vec<String>,
 }
 
-/// Plans a restore. `cluster` lists the cluster's keyspaces, and is `None` unless its API mode is
-/// v2.
+/// Plans a restore. `cluster` lists the cluster's keyspaces, and is `None` unless the cluster's API
+/// mode is v2.
 ///
-/// A `target` with a prefix selects keys within one keyspace, which is `DEFAULT` unless `keyspace`
-/// names another.
+/// A `target` with a prefix selects keys within one keyspace. That keyspace is `keyspace` if given,
+/// or `DEFAULT` if not.
 pub(crate) fn plan(
     manifest: &Manifest,
     target: &Target,
@@ -113,7 +113,7 @@ fn one_keyspace(
 
 fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
     let (mut plan, mut ids) = (Routes::default(), Ids::new(manifest, cluster));
-    // The keyspace ids that are remapped or skipped. Keys under all other ids keep their prefix.
+    // The keyspace IDs that are remapped or skipped. Keys under all other IDs keep their prefix.
     let mut exceptions = BTreeSet::new();
     let mut destinations: BTreeMap<u32, &str> =
         cluster.iter().map(|keyspace| (keyspace.id, keyspace.name.as_str())).collect();
@@ -141,8 +141,7 @@ fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
             kind,
             source: range(id),
             reason: format!(
-                "keyspace id {id} has no name in the backup, and belongs to keyspace {} in the \
-                 cluster",
+                "the backup does not list a keyspace with ID {id}, and the cluster uses that ID for keyspace {}",
                 destinations[id]
             ),
         }));
@@ -150,7 +149,7 @@ fn whole_cluster(manifest: &Manifest, cluster: &[Keyspace]) -> Result<Routes> {
     Ok(plan)
 }
 
-/// Builds the route for `target` from one keyspace id to another. `None` means that keys have no
+/// Builds the route for `target` from one keyspace ID to another. `None` means that keys have no
 /// keyspace prefix.
 fn route(kind: KeyMode, target: &Target, from: Option<u32>, to: Option<u32>) -> Route {
     let prefixed = |keyspace: Option<u32>, key: &Bytes| match keyspace {
@@ -161,11 +160,11 @@ fn route(kind: KeyMode, target: &Target, from: Option<u32>, to: Option<u32>) -> 
     Route { kind, source: target.source(), target }
 }
 
-/// Finds or assigns the ids that a backup's keyspaces have in a cluster.
+/// Finds or assigns the destination cluster's ID for each keyspace of a backup.
 struct Ids<'a> {
     by_name: BTreeMap<&'a str, u32>,
     in_cluster: BTreeSet<u32>,
-    /// The ids in use in the backup or the cluster, plus those assigned so far.
+    /// The IDs in use in the backup or the cluster, plus those assigned so far.
     used: BTreeSet<u32>,
 }
 
@@ -178,7 +177,7 @@ impl<'a> Ids<'a> {
         }
     }
 
-    /// Returns the id of the keyspace `source` in the cluster. Adds the keyspace to the plan if the
+    /// Returns the ID of the keyspace `source` in the cluster. Adds the keyspace to the plan if the
     /// cluster lacks it.
     fn resolve(&mut self, source: &Keyspace, plan: &mut Routes) -> Result<u32> {
         if let Some(&id) = self.by_name.get(&*source.name) {

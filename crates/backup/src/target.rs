@@ -62,7 +62,7 @@ pub(crate) struct Step {
     pub(crate) chunk: Option<Chunk>,
 }
 
-/// Returns one step for each chunk and each empty section, sorted by space and key.
+/// Returns one step for each chunk and each empty section, sorted by key set and key.
 pub(crate) fn steps(manifest: &Manifest) -> Vec<Step> {
     let mut steps = Vec::new();
     for section in &manifest.sections {
@@ -85,7 +85,7 @@ pub(crate) fn steps(manifest: &Manifest) -> Vec<Step> {
     steps
 }
 
-/// Returns the steps of `space` that overlap `range`, clipped to `range`. `steps` must be sorted.
+/// Returns the steps of `key_set` that overlap `range`, clipped to `range`. `steps` must be sorted.
 pub(crate) fn within(steps: &[Step], space: Space, range: &KeyRange) -> Vec<Step> {
     let ends_before = |step: &Step| !step.range.end.is_empty() && step.range.end <= range.start;
     let first = steps
@@ -99,19 +99,20 @@ pub(crate) fn within(steps: &[Step], space: Space, range: &KeyRange) -> Vec<Step
 /// The writes that make a range in the cluster match the backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes {
-    /// Pairs that are missing, have a different value, or have an expiry time.
+    /// The backup's pairs to write. Each pair is missing from the cluster, has a different value
+    /// there, or needs its expiry time restored.
     pub(crate) puts: Vec<ExpiringPair>,
     /// Keys that must be deleted from the cluster.
     pub(crate) deletes: Vec<Bytes>,
-    /// The first key in the cluster that is not in the backup or has a different value.
+    /// The first key in the cluster that the backup lacks, or whose value differs from the backup.
     pub(crate) conflict: Option<Bytes>,
 }
 
 /// Diffs the pairs `expected` from the backup against the pairs `existing` in the cluster. Both
-/// must be sorted by key.
+/// inputs must be sorted by key.
 ///
-/// A pair that has expired by `now_ms` is not written. It is not a conflict if the cluster still
-/// has that pair, because stores round TTLs to whole seconds.
+/// A pair that has expired by `now_ms` is not written. Stores round TTLs to whole seconds, so the
+/// cluster may still have the expired pair. This does not count as a conflict.
 pub(crate) fn changes(expected: Vec<ExpiringPair>, existing: &[Pair], now_ms: u64) -> Changes {
     let mut changes = Changes::default();
     let mut existing = existing.iter().peekable();
@@ -127,8 +128,8 @@ pub(crate) fn changes(expected: Vec<ExpiringPair>, existing: &[Pair], now_ms: u6
                 _ if found.value == pair.value => is_present = true,
                 _ => {
                     changes.conflict.get_or_insert_with(|| found.key.clone());
-                    // The backup's pair has expired, so no put will overwrite the newer value.
-                    // Delete it instead.
+                    // If the backup's pair has expired, no put will overwrite the cluster's value.
+                    // Delete the key in that case.
                     changes.deletes.extend(is_expired.then(|| found.key.clone()));
                 }
             }

@@ -62,7 +62,7 @@ pub struct BackupSummary {
     pub bytes: u64,
     /// The number of distinct chunks in the backup.
     pub chunks: usize,
-    /// The number of chunks that this run wrote. The rest were already in the repository.
+    /// The number of chunks that this run wrote. The other chunks were already in the repository.
     pub new_chunks: usize,
 }
 
@@ -70,8 +70,8 @@ pub struct BackupSummary {
 ///
 /// # Errors
 /// Returns an error if the cluster or the backup storage fails, the repository is locked, or GC
-/// passes the backup timestamp. Completed sections are kept, and calling this again resumes the
-/// backup.
+/// passes the backup timestamp. Completed sections are kept, and calling this function again
+/// resumes the backup.
 pub async fn back_up(
     client: &Client,
     repository: &Repository,
@@ -122,12 +122,12 @@ async fn back_up_locked(
     };
     manifest.extend(sections);
     if manifest.header.keys == KeyForm::Full {
-        // The scheduler never deletes a keyspace, so a list fetched last covers every keyspace in
-        // the sections.
+        // The scheduler never deletes a keyspace. A list that is fetched after all sections have
+        // been read therefore includes every keyspace that has data in the backup.
         manifest.keyspaces = with_retries(async || client.keyspaces().await).await?;
     }
-    // The GC safe point only advances. If it has not passed the backup timestamp now, the snapshot
-    // was intact for the whole read.
+    // The GC safe point only advances. If the safe point has not passed the backup timestamp by
+    // now, the snapshot was intact for the whole read.
     if kinds.contains(&KeyMode::Txn) && !safe_point.update(BASE_SAFE_POINT_TTL).await? {
         return Err(Error::SafePointExceeded);
     }
@@ -137,7 +137,7 @@ async fn back_up_locked(
     }
     repository.put_manifest(&manifest).await?;
     repository.remove_checkpoints(&name).await?;
-    // The report only feeds an alert. The backup is complete without it.
+    // The report is only used for alerting, so a failure to send it does not fail the backup.
     let _ = client.txn().report_backup(manifest.header.backup_ts).await;
     let backup_type = match run.base {
         Some(base) => base.release().await,
@@ -193,8 +193,9 @@ async fn resume_or_start(
             let last = checkpoints.iter().filter_map(|checkpoint| number(&checkpoint.name)).max();
             let mut manifest = Manifest::new(header);
             for checkpoint in checkpoints {
-                // A section may reference a shared chunk that another section's reader had not
-                // finished writing at the time of the crash.
+                // Sections can share a chunk, and only one reader writes it. A crash can therefore
+                // leave a checkpoint that references a chunk which another reader had not finished
+                // writing.
                 let is_complete =
                     checkpoint.manifest.chunks().all(|chunk| stored_chunks.contains(&chunk.id));
                 match is_complete {
@@ -378,7 +379,8 @@ impl Run<'_> {
     }
 
     /// Records that `bytes` were read, and returns the delay that the rate limit requires before
-    /// the next read. The caller sleeps, so that it can checkpoint completed work first.
+    /// the next read. Sleeping is left to the caller, so that the caller can checkpoint completed
+    /// work first.
     pub(super) fn throttle(&self, bytes: u64) -> Duration {
         self.progress.add_bytes(bytes);
         let rate = self.rate.as_ref();
@@ -414,8 +416,8 @@ impl ChunkWriter {
         ChunkWriter { chunker, stored: Vec::new(), wait: Duration::ZERO }
     }
 
-    /// Flushes the buffered pairs and appends a chunk that is already stored. Subsequent keys must
-    /// be at least `next`.
+    /// Flushes the buffered pairs and appends a chunk that is already stored. Keys that are pushed
+    /// afterwards must be at or after `next_start`.
     pub(super) async fn add(&mut self, run: &Run<'_>, chunk: Chunk, next: Bytes) -> Result<()> {
         let before = std::mem::replace(&mut self.chunker, Chunker::new(next));
         if let Some(pending) = before.finish() {

@@ -69,8 +69,8 @@ impl Base {
         Ok(None)
     }
 
-    /// Releases the base's service safe point, because the new backup is the next base. Returns the
-    /// type of the new backup.
+    /// Releases the base's service safe point, because the next backup will use the new backup as
+    /// its base. Returns the type of the new backup.
     pub(super) async fn release(self) -> BackupType {
         self.safe_point.release().await;
         let name = self.header.name();
@@ -97,8 +97,8 @@ impl Base {
                 run.read_pairs(step.range, chunks).await?;
             }
         }
-        // The GC safe point only advances. If it has not passed the base timestamp now, no
-        // tombstones were collected during the read.
+        // The GC safe point only advances. If the safe point has not passed the base timestamp by
+        // now, no tombstones were collected during the read.
         let is_protected = self.safe_point.update(BASE_SAFE_POINT_TTL).await?;
         if !is_protected {
             self.is_expired.store(true, Ordering::Relaxed);
@@ -106,8 +106,8 @@ impl Base {
         Ok(is_protected)
     }
 
-    /// Backs up `range` from its base `chunk` and the writes since then. Returns false, without
-    /// adding to `chunks`, if the range must be read in full.
+    /// Backs up `range` by merging the base's `chunk` with the writes since the base timestamp.
+    /// Returns false, without adding to `chunks`, if the range must be read in full.
     async fn merge_changes(
         &self,
         run: &Run<'_>,
@@ -132,8 +132,8 @@ impl Base {
         };
         unchanged
             .retain(|pair| range.contains(&pair.key) && keys.binary_search(&pair.key).is_err());
-        // Destroying a range or losing a region removes keys without leaving MVCC tombstones. A
-        // count mismatch detects this.
+        // Destroying a range or losing a region removes keys without leaving MVCC tombstones. The
+        // base then has more unchanged keys than the cluster, so compare the counts.
         if unchanged.len() as u64 != unchanged_count {
             return Ok(false);
         }
@@ -166,8 +166,9 @@ impl Base {
 
 /// Returns the keys in `range` that were written after `since`, and the number of unchanged keys.
 ///
-/// Returns `None` if a store does not support the request, or if the scan passes `max_keys` changed
-/// keys and a full read is cheaper.
+/// Returns `None` if a store does not support the request. Also returns `None` if the scan finds
+/// more than `max_keys` changed keys before the end of the range, because a full read is then
+/// cheaper.
 async fn changed_keys(
     run: &Run<'_>,
     range: &KeyRange,

@@ -29,24 +29,26 @@ pub(super) const LEASE: Duration = Duration::from_secs(120);
 /// How often the owner renews a lease.
 const RENEW_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The timeout for a request without a large body. It is short enough that a renewal that times out
-/// leaves time for the next one.
+/// The timeout for a request without a large body. The timeout is short, so that the owner has time
+/// for another renewal after one renewal times out.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of attempts per request.
 const ATTEMPTS: usize = 3;
 
-/// When the last successful renewal was sent. `None` if the lease is not held.
+/// The time at which the last successful renewal was sent, or `None` if the lease is not held.
 pub(super) type Renewed = Arc<Mutex<Option<Instant>>>;
 
-/// This process's handle on a lease object.
+/// This process's handle to a lease object.
 #[derive(Debug)]
 pub(super) struct Lease {
     store: Arc<dyn ObjectStore>,
     path: Path,
-    /// A random token that identifies this owner. Every write to the object starts with it.
+    /// A random token that identifies this owner. The lease object begins with this token for as
+    /// long as this owner holds the lease.
     token: String,
-    /// The reference point for the elapsed times that this owner writes.
+    /// The time at which this handle was created. The lease object records each renewal time as
+    /// milliseconds since this instant.
     epoch: Instant,
 }
 
@@ -82,8 +84,8 @@ impl Lease {
         Lease { store, path, token, epoch: Instant::now() }
     }
 
-    /// Acquires the lease, taking it over if its owner has not renewed it for [`LEASE`]. Returns
-    /// `None` if a live owner holds it.
+    /// Acquires the lease. Takes the lease over if the current owner has not renewed it for
+    /// [`LEASE`]. Returns `None` if a live owner holds the lease.
     pub(super) async fn acquire(&self) -> Result<Option<Held>> {
         let (mut mode, mut failures) = (PutMode::Create, 0);
         loop {
@@ -110,8 +112,9 @@ impl Lease {
         }
     }
 
-    /// Returns the name of a precondition header that the server ignores, if any. The caller must
-    /// hold the lease, so a correct server rejects both probe writes.
+    /// Probes the server with two conditional writes, and returns the name of a precondition header
+    /// that the server ignores, if any. The caller must hold the lease, so that a correct server
+    /// rejects both writes.
     pub(super) async fn ignored_condition(&self) -> Result<Option<&'static str>> {
         let stale = UpdateVersion { e_tag: Some(format!("\"{:032}\"", 0)), version: None };
         for (header, mode) in
@@ -126,8 +129,8 @@ impl Lease {
         Ok(None)
     }
 
-    /// Renews the lease in the background until another process takes it, and publishes each
-    /// renewal in `renewed`.
+    /// Renews the lease in the background until another process takes it over. Publishes the time
+    /// of each renewal in `renewed`.
     pub(super) fn keep_alive(self, mut held: Held, renewed: Renewed) -> Renewing {
         let publish = move |sent| *renewed.lock().expect("mutex poisoned") = sent;
         publish(Some(held.sent));
@@ -155,8 +158,8 @@ impl Lease {
             .unwrap_or_else(|_| Err(timed_out(REQUEST_TIMEOUT)))
     }
 
-    /// Writes the token and the time. The time changes the object's ETag, which shows watchers that
-    /// the owner is alive.
+    /// Writes the token and the current time to the lease object. The new time changes the object's
+    /// ETag, so watchers can see that the owner is alive.
     async fn put(&self, mode: PutMode) -> Result<Held> {
         let sent = Instant::now();
         let text = format!("{}{}\n", self.token, (sent - self.epoch).as_millis());
@@ -181,7 +184,7 @@ impl Lease {
     }
 }
 
-/// Polls another process's lease until it is released, is renewed, or has been unchanged for
+/// Polls another process's lease until the lease is released, is renewed, or has been unchanged for
 /// [`LEASE`].
 pub(super) async fn watch(store: &dyn ObjectStore, path: &Path) -> Result<Watched> {
     let mut first = None;

@@ -39,7 +39,8 @@ pub use write::write;
 
 /// Returns the cluster state, and a client that can address all keyspaces.
 async fn whole_cluster(client: &Client) -> crate::Result<(ClusterState, Client)> {
-    // This call fails until the cluster has a store. Before that, the API mode may still change.
+    // This call fails until the cluster has a store. Waiting for a store is necessary because the
+    // API mode can change until the first store registers.
     client.stores().await?;
     Ok((client.cluster_state().await?, client.with_full_keys()))
 }

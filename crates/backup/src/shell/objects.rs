@@ -2,9 +2,10 @@
 //! the file name.
 //!
 //! Objects are written atomically. Only the process that holds the lease on the object `LOCK` may
-//! write. A writer starts no write later than [`WRITE_WINDOW`] after its last renewal, and waits at
-//! most [`WRITE_TIMEOUT`] for each write. Its last write therefore ends before another process can
-//! take over. A reader pins a file with its own lease under `readers/`.
+//! write. A writer starts a write only within [`WRITE_WINDOW`] of its last renewal, and waits at
+//! most [`WRITE_TIMEOUT`] for each write. The writer's last write therefore ends before another
+//! process can take over the lock. A reader pins a file by holding a separate lease under
+//! `readers/`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -41,8 +42,8 @@ pub struct ObjectStorage {
 }
 
 impl ObjectStorage {
-    /// Creates a storage for the objects under `prefix` in `store`. `name` identifies it in
-    /// messages.
+    /// Creates a storage for the objects under `prefix` in `store`. `name` identifies the storage
+    /// in messages.
     pub fn new(name: String, store: Arc<dyn ObjectStore>, prefix: Path) -> ObjectStorage {
         ObjectStorage { name, store, prefix, renewed: Arc::default() }
     }
@@ -129,7 +130,8 @@ impl Storage for ObjectStorage {
             let list = || self.store.list_with_delimiter(Some(&path));
             let listed = list().or_else(|_| list()).await;
             let objects = listed.map_err(|error| self.storage_error(dir, error))?.objects;
-            // Deeper objects belong to a nested repository. Some servers ignore the delimiter.
+            // Skip objects in subdirectories, which belong to a nested repository. Some servers
+            // ignore the delimiter and list these objects too.
             let child = |object: &ObjectMeta| {
                 let mut parts = object.location.prefix_match(&path)?;
                 let name = parts.next()?;
@@ -183,8 +185,9 @@ impl Storage for ObjectStorage {
             }
             let Some(contents) = self.get(name).await? else { return Ok(true) };
             self.remove(name).await?;
-            // A reader pins first and then checks the file. If it saw the file, this listing sees
-            // its pin.
+            // A reader creates its pin first, and then checks that the file exists. If a reader saw
+            // the file before the removal, the listing below shows that reader's pin, and the file
+            // is written back.
             if self.pins(name).await?.is_empty() {
                 return Ok(true);
             }
@@ -232,7 +235,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns two handles on the same storage, which stand in for two processes.
+    /// Returns two handles to the same storage, to simulate two processes.
     fn two_handles() -> [ObjectStorage; 2] {
         let store: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
         [(); 2].map(|()| {

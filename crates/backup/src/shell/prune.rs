@@ -26,12 +26,13 @@ pub struct PruneSummary {
     pub clusters: Vec<ClusterId>,
 }
 
-/// Removes the backups older than `keep`, and the chunks that only they reference. The newest
-/// backup of each cluster is retained, unless the cluster is in `forgotten`.
+/// Removes the backups older than `keep`, and the chunks that no remaining backup references. The
+/// newest backup of each cluster is retained, unless the cluster is in `forgotten`.
 ///
 /// # Errors
 /// Returns an error if the repository is locked or the storage fails. If a manifest is unreadable,
-/// its chunks are unknown, so nothing is removed.
+/// the prune fails without removing anything, because it cannot tell which chunks that manifest
+/// references.
 pub async fn prune(
     repository: &Repository,
     keep: Duration,
@@ -73,7 +74,8 @@ async fn prune_locked(
             pruned.in_use.push(name);
         }
     }
-    // The removed names are sorted, because `backups` is.
+    // Binary search is valid here: `pruned.backups` has the same order as `backups`, which is
+    // sorted by name.
     backups.retain(|backup| pruned.backups.binary_search(&backup.header.name()).is_err());
     for id in unreferenced(repository.chunks().await?, backups.iter().chain(&resumable)) {
         repository.remove_chunk(id).await?;

@@ -28,8 +28,8 @@ pub struct Repository {
 pub struct Candidates {
     /// The newest readable backup of each cluster, newest first.
     pub newest: Vec<Manifest>,
-    /// The name and error of the newest backup whose manifest is unreadable. Its cluster is
-    /// unknown.
+    /// The name and error of the newest backup whose manifest is unreadable. The cluster of that
+    /// backup is unknown.
     pub unreadable: Option<(String, Error)>,
 }
 
@@ -56,10 +56,10 @@ impl Repository {
         done
     }
 
-    /// Runs `work` with the backup `name` pinned, so that a prune cannot remove it.
+    /// Runs `work` with the backup `name` pinned, so that a prune cannot remove the backup.
     ///
-    /// A reader that cannot pin the backup, such as one with read-only S3 credentials, runs
-    /// unprotected.
+    /// If pinning fails, for example with read-only S3 credentials, `work` runs without this
+    /// protection.
     pub(super) async fn with_pin<T>(
         &self,
         name: &str,
@@ -96,8 +96,8 @@ impl Repository {
         Ok(names)
     }
 
-    /// Returns the name of the newest backup. If `prefix` is given, only names that start with it
-    /// are considered.
+    /// Returns the name of the newest backup. If `prefix` is given, only names with that prefix are
+    /// considered.
     ///
     /// # Errors
     /// Returns [`Error::NotFound`] if no backup matches.
@@ -172,7 +172,7 @@ impl Repository {
         self.storage.remove_unless_pinned(&format!("{BACKUPS}/{name}")).await
     }
 
-    /// Lists the ids of all stored chunks, without verifying their contents.
+    /// Lists the IDs of all stored chunks, without verifying their contents.
     pub(super) async fn chunks(&self) -> Result<BTreeSet<ChunkId>> {
         let names = self.storage.list(CHUNKS).await?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
@@ -203,10 +203,10 @@ impl Repository {
 
     /// Reads the checkpoints of unfinished backups, optionally for one cluster only. A corrupt
     /// checkpoint is skipped, so its sections are backed up again.
-    pub(super) async fn checkpoints(&self, of: Option<ClusterId>) -> Result<Vec<Checkpoint>> {
+    pub(super) async fn checkpoints(&self, cluster: Option<ClusterId>) -> Result<Vec<Checkpoint>> {
         let mut found = Vec::new();
         let is_checkpoint =
-            |name: &String| name.split_once('.').is_some_and(|(of, _)| is_backup_name(of));
+            |name: &String| name.split_once('.').is_some_and(|(stem, _)| is_backup_name(stem));
         for name in self.storage.list(UNFINISHED).await?.into_iter().filter(is_checkpoint) {
             let Some(file) = self.storage.get(&format!("{UNFINISHED}/{name}")).await? else {
                 continue;
@@ -216,7 +216,7 @@ impl Repository {
                 Err(error) if error.is_newer() => return Err(Error::undecodable(name, error)),
                 Err(_) => continue,
             };
-            if of.is_none_or(|cluster| cluster == manifest.header.cluster) {
+            if cluster.is_none_or(|cluster| cluster == manifest.header.cluster) {
                 found.push(Checkpoint { name, manifest });
             }
         }
@@ -236,7 +236,7 @@ impl Repository {
     /// Removes all checkpoints of the named backup.
     pub(super) async fn remove_checkpoints(&self, backup: &str) -> Result<()> {
         for name in self.storage.list(UNFINISHED).await? {
-            if name.split_once('.').is_some_and(|(of, _)| of == backup) {
+            if name.split_once('.').is_some_and(|(stem, _)| stem == backup) {
                 self.remove_checkpoint(&name).await?;
             }
         }
@@ -244,8 +244,8 @@ impl Repository {
     }
 }
 
-/// Returns true if `name` has the form `20260131-081500-123`. Users may keep other files or nested
-/// repositories next to the manifests.
+/// Returns true if `name` has the form `20260131-081500-123`. This check is needed because users
+/// may keep other files or nested repositories next to the manifests.
 fn is_backup_name(name: &str) -> bool {
     let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit()).then_some(part.len());
     name.split('-').map(digits).eq([Some(8), Some(6), Some(3)])

@@ -32,20 +32,22 @@ const WRITERS: usize = 16;
 pub struct RestoreOptions {
     /// The rewrite rule that selects the keys and their destination prefix.
     pub target: Target,
-    /// Restores only this keyspace. A prefix in `target` without a keyspace applies to `DEFAULT`.
+    /// If set, only this keyspace is restored. If unset, a prefix in `target` applies to the
+    /// keyspace `DEFAULT`.
     pub keyspace: Option<String>,
     /// How to handle existing keys that differ from the backup.
     pub on_conflict: OnConflict,
 }
 
-/// How a restore treats an existing key that is not in the backup or has a different value in it.
+/// How a restore treats an existing key that the backup lacks, or whose value differs from the
+/// backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnConflict {
     /// Fails before the first write.
     #[default]
     Fail,
-    /// Keeps the key. The restore writes only keys that do not exist.
+    /// Leaves the existing key unchanged. The restore writes only keys that do not exist.
     Keep,
     /// Replaces or deletes the key, so that the cluster ends up equal to the backup.
     Overwrite,
@@ -69,8 +71,8 @@ pub struct RestoreSummary {
 ///
 /// # Errors
 /// Returns [`Error::Conflict`] before any write if the cluster has a conflicting key and the policy
-/// is [`OnConflict::Fail`]. Other errors may leave the restore partially applied. Calling this
-/// again resumes it.
+/// is [`OnConflict::Fail`]. Other errors may leave the restore partially applied. Call this
+/// function again to resume the restore.
 pub async fn restore(
     client: &Client,
     repository: &Repository,
@@ -196,8 +198,8 @@ impl Run<'_> {
         }
     }
 
-    /// Returns the first backup key in `steps`. This reads the chunks, because a clipped step may
-    /// contain none of its chunk's keys.
+    /// Returns the first backup key in `steps`. The chunks must be read to find it, because a
+    /// clipped step may contain none of its chunk's keys.
     async fn first_key(&self, steps: impl IntoIterator<Item = &Step>) -> Result<Option<Bytes>> {
         for step in steps {
             if let Some(pair) = self.expected_pairs(step, &Target::all()).await?.into_iter().next()
@@ -254,7 +256,8 @@ impl Run<'_> {
         Ok(renamed.collect())
     }
 
-    /// Applies `changes` to a page of the cluster that currently holds the pairs `existing`.
+    /// Applies `changes` to one scanned page of the cluster. `existing` holds the pairs that the
+    /// page currently contains.
     async fn write(&self, space: Space, changes: Changes, existing: &[Pair]) -> Result<()> {
         let Changes { mut puts, deletes, .. } = changes;
         let keeps = self.options.on_conflict == OnConflict::Keep;

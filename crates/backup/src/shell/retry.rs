@@ -22,7 +22,7 @@ pub(super) struct RetryBudget {
 }
 
 impl RetryBudget {
-    /// Starts a full budget.
+    /// Creates a budget with the full [`RETRY_TIMEOUT`] remaining.
     pub(super) fn new() -> RetryBudget {
         RetryBudget { started: Instant::now(), backoff: Backoff::new(Rng::from_entropy().u64()) }
     }
@@ -32,10 +32,10 @@ impl RetryBudget {
         self.started = Instant::now();
     }
 
-    /// Backs off after a failed attempt. The caller may retry when this returns `Ok`.
+    /// Backs off after a failed attempt. The caller may retry when this method returns `Ok`.
     ///
     /// # Errors
-    /// Returns `error` if it is not retryable or the budget is exhausted.
+    /// Returns `error` if the error is not retryable or the budget is exhausted.
     pub(super) async fn wait(&mut self, error: client::Error) -> Result<()> {
         let is_permanent = matches!(error.kind(), Kind::Refused | Kind::Bug);
         if is_permanent || RETRY_TIMEOUT <= self.started.elapsed() {

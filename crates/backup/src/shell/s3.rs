@@ -1,7 +1,7 @@
 //! Backup storage in Amazon S3 or an S3-compatible service.
 //!
 //! Credentials come only from the standard AWS environment variables. Without credentials,
-//! `object_store` would query the instance metadata service, so both the access key id and the
+//! `object_store` would query the instance metadata service, so both the access key ID and the
 //! secret key are required. The HTTP client also rejects requests to any host other than the
 //! configured endpoint.
 
@@ -38,15 +38,16 @@ pub const SCHEME: &str = "s3://";
 /// The timeout for receiving the response headers, including the time to upload the request body.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a response body may stall. The client then requests the rest of the object again.
+/// How long a response body may stall. After this timeout, the client requests the rest of the
+/// object again.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The timeout for establishing a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ObjectStorage {
-    /// Creates the storage for the URL `s3://BUCKET/PREFIX`. `variable` looks up an environment
-    /// variable.
+    /// Creates the storage for `name`, a URL of the form `s3://BUCKET/PREFIX`. The function
+    /// `variable` looks up an environment variable.
     ///
     /// # Errors
     /// Returns an error if the URL or the endpoint is invalid, or if credentials are missing.

@@ -8,12 +8,12 @@ use types::TimeStamp;
 
 use crate::{Error, Result};
 
-/// The TTL of the service safe point during a backup. An interrupted backup is only resumed if its
-/// timestamp is more recent than this.
+/// The TTL of the service safe point during a backup. An interrupted backup is resumed only if it
+/// is younger than this TTL.
 pub(super) const SAFE_POINT_TTL: Duration = Duration::from_secs(3600);
 
-/// The TTL of the service safe point after a backup completes, which lets the next backup be
-/// incremental. Two days tolerate one missed nightly backup.
+/// The TTL of the service safe point after a backup completes. Keeping the safe point lets the next
+/// backup be incremental. A TTL of two days tolerates one missed nightly backup.
 pub(super) const BASE_SAFE_POINT_TTL: Duration = Duration::from_secs(2 * 24 * 3600);
 
 /// How often a running backup renews its service safe point.
@@ -28,8 +28,8 @@ pub(super) struct ServiceSafePoint {
 }
 
 impl ServiceSafePoint {
-    /// Creates a handle for the backup named `backup` with the timestamp `at`. This does not
-    /// register the safe point.
+    /// Creates a handle for the backup with the name `backup` and the timestamp `backup_ts`. The
+    /// safe point is not registered until [`Self::update`] is called.
     pub(super) fn new(txns: TxnClient, backup: &str, at: TimeStamp) -> ServiceSafePoint {
         ServiceSafePoint { txns, service: format!("tinykv-backup-{backup}"), at }
     }
@@ -58,7 +58,7 @@ impl ServiceSafePoint {
 
     /// Removes the service safe point, so that GC can advance.
     pub(super) async fn release(self) {
-        // If the removal fails, the safe point expires with its TTL.
+        // If the removal fails, the safe point expires when its TTL runs out.
         let _ = self.txns.remove_service_safe_point(&self.service).await;
     }
 }

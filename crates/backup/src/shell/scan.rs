@@ -16,7 +16,7 @@ pub(super) enum Source {
 }
 
 impl Source {
-    /// Creates a source for `space`. Transactional keys are read at the timestamp `at`.
+    /// Creates a source for `key_set`. Transactional keys are read at `read_ts`.
     pub(super) fn new(client: &Client, space: Space, at: TimeStamp) -> Source {
         match space {
             Space::Txn => Source::Txn(client.txn().snapshot(at)),
@@ -34,7 +34,7 @@ pub(super) struct Scanner {
     budget: RetryBudget,
 }
 
-/// All pairs from the end of the previous page up to `end`.
+/// One page of a scan. It holds all pairs from the end of the previous page up to `end`.
 #[derive(Debug)]
 pub(super) struct Page {
     pub(super) pairs: Vec<Pair>,
@@ -75,8 +75,8 @@ impl Scanner {
     }
 }
 
-/// Returns true if the store may have rejected the scan because the response was too large. Stores
-/// report this only as an invalid request.
+/// Returns true if the store may have rejected the scan because the response was too large. There
+/// is no specific error code for this case, so any `InvalidRequest` error counts.
 fn is_too_large(error: &Error) -> bool {
     error.code() == Code::InvalidRequest
 }

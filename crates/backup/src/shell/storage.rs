@@ -48,9 +48,9 @@ pub trait Storage: fmt::Debug + Send + Sync {
         ready(()).boxed()
     }
 
-    /// Protects a file from [`Storage::remove_unless_pinned`]. The caller needs no lock, and must
-    /// check afterwards that the file still exists. A pin ends when it is released, or soon after
-    /// its process dies.
+    /// Protects a file from [`Storage::remove_unless_pinned`]. The caller does not need the write
+    /// lock. After pinning, the caller must check that the file still exists. A pin lasts until it
+    /// is released, or until shortly after the owning process dies.
     fn pin<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Pin>>;
 
     /// Removes a file unless it is pinned. Returns true if the file no longer exists.
@@ -97,7 +97,7 @@ impl LocalStorage {
         LocalStorage { fs, root: root.into() }
     }
 
-    /// Runs `work` on the path of the file `name` in the blocking thread pool.
+    /// Runs `work` on the blocking thread pool, passing it the full path of the file `name`.
     fn run<T: Send + 'static>(
         &self,
         name: &str,

@@ -35,8 +35,8 @@ async fn write_locked(repository: &Repository) -> Result<()> {
             let mut cut = pending_chunk(value);
             cut.start = range.start.clone();
             if number == 1 {
-                // The second range is empty. Store its chunk anyway, so that the next backup reuses
-                // it for its first range.
+                // The second section references no chunk. Store the chunk anyway, so that the next
+                // backup finds it already stored and reuses it for the first section.
                 manifest.extend([Section {
                     space: Space::Txn,
                     range,
@@ -113,7 +113,7 @@ async fn format_1_matches_golden_files() {
         [pair("x", &"z".repeat(100), None), pair("a", "1", None), pair("b\0", "", expire_at)];
     assert_eq!(pairs, expected);
 
-    // The current encoder must produce the same manifest and chunk id. Only the compression may
+    // The current encoder must produce the same manifest and chunk ID. Only the compression may
     // differ.
     assert_eq!(manifest.encode(), golden()[0].1);
     let mut chunker = Chunker::new("".into());

@@ -15,7 +15,7 @@ const READERS: usize = 4;
 pub struct Corruption {
     /// The error, which names the file and describes the corruption.
     pub error: Error,
-    /// The id of the corrupt chunk, or `None` if the manifest is corrupt.
+    /// The ID of the corrupt chunk, or `None` if the manifest is corrupt.
     pub chunk: Option<ChunkId>,
     /// The backups that cannot be fully restored because of this file.
     pub backups: Vec<String>,
@@ -67,7 +67,8 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Verifies a backup's manifest, and its chunks that have not been verified yet.
+    /// Verifies a backup's manifest and chunks. Skips chunks that were already verified for another
+    /// backup.
     async fn backup(&mut self, name: &str) -> Result<()> {
         let Run { repository, progress, verified, read } = self;
         let corruption =
@@ -103,8 +104,8 @@ impl Run<'_> {
             let index = match error {
                 None => None,
                 Some(cause @ Error::Corrupt { .. }) => {
-                    // Without a pin, the chunk may be missing because its backup was just pruned.
-                    // Check that the manifest still exists.
+                    // If the backup could not be pinned, a concurrent prune may have removed the
+                    // chunk. That is not corruption, so check that the manifest still exists.
                     repository.manifest(name).await?;
                     verified.corrupt.push(corruption(cause, Some(chunk.id)));
                     Some(verified.corrupt.len() - 1)
@@ -119,11 +120,11 @@ impl Run<'_> {
 }
 
 impl VerifySummary {
-    /// Removes the corrupt files and returns their number.
+    /// Removes the corrupt files and returns how many there were.
     ///
     /// A backup deduplicates chunks by file name without reading them, so a corrupt chunk must be
     /// removed before it can be repaired. The next backup then rewrites the chunk if the cluster
-    /// still has the same data. A backup with a corrupt manifest is lost.
+    /// still has the same data. A backup with a corrupt manifest cannot be repaired.
     ///
     /// # Errors
     /// Returns an error if the storage cannot be written or another writer holds the lock.

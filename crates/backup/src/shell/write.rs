@@ -1,5 +1,5 @@
-//! Writes pairs into a cluster. Every write is idempotent, so it is retried until it is known to
-//! have succeeded.
+//! Writes pairs into a cluster. Every write is idempotent, so a write with an unknown outcome is
+//! simply retried.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -49,8 +49,8 @@ pub async fn write(
     Ok(())
 }
 
-/// Writes only the keys that do not exist, and returns the number written. This never overwrites a
-/// concurrent write.
+/// Writes only the keys that do not exist, and returns the number of keys written. A value from a
+/// concurrent writer is never overwritten.
 pub(super) async fn write_missing(
     client: &Client,
     space: Space,
@@ -80,8 +80,8 @@ pub(super) async fn write_missing(
     Ok(written)
 }
 
-/// Returns the remaining TTL of a pair. It is rounded up to at least one second, because stores use
-/// whole seconds and a TTL of 0 means no expiry.
+/// Returns the remaining TTL of a pair, rounded up to whole seconds because stores do not support a
+/// finer unit. The minimum is one second, because a TTL of 0 means no expiry.
 fn ttl(pair: &ExpiringPair) -> Option<Duration> {
     let left_ms = pair.expire_at_ms?.saturating_sub(RealClock::new().wall_ms());
     Some(Duration::from_secs(left_ms.div_ceil(1000).max(1)))
@@ -119,8 +119,8 @@ async fn commit(txns: &TxnClient, batch: &[Mutation]) -> client::Result<()> {
     txn.commit().await.map(drop)
 }
 
-/// Commits the puts of a batch whose keys do not exist. A concurrent write to one of them causes a
-/// write conflict.
+/// Writes the keys of `batch` that do not exist yet, in one transaction. A concurrent write to one
+/// of these keys causes a write conflict.
 async fn commit_missing(txns: &TxnClient, batch: &[Mutation]) -> client::Result<u64> {
     let mut txn = txns.begin().await?;
     let found = txn.batch_get(batch.iter().map(|(key, _)| key.clone())).await?;

@@ -73,7 +73,7 @@ struct State {
     ignored_header: Option<&'static str>,
 }
 
-/// A minimal S3 server. Like some real ones, it ignores the delimiter of a listing.
+/// A minimal S3 server. Like some real servers, it ignores the delimiter of a listing.
 #[derive(Clone, Debug, Default)]
 struct Server(Arc<Mutex<State>>);
 
