@@ -2,8 +2,8 @@
 //!
 //! Each [`BackoffReason`] has its own schedule, in which the delay doubles from a base value up to
 //! a cap. Half of each delay is fixed and half is random, so that clients that fail together do not
-//! retry together. The number of attempts is not limited here. The caller gives up when the next
-//! delay would end after its deadline.
+//! retry together. This module does not limit the number of attempts. The caller gives up when the
+//! next delay would end after the call's deadline.
 //!
 //! Jitter comes from a seeded generator, so that the simulator can reproduce every delay.
 
@@ -25,7 +25,8 @@ pub enum BackoffReason {
     Scheduler,
     /// The key is locked by another transaction.
     Lock,
-    /// A write conflict that a newer timestamp can resolve. The first retry is immediate.
+    /// A write conflict occurred, and a retry with a newer timestamp may succeed. The first retry
+    /// is immediate.
     Conflict,
 }
 
@@ -64,8 +65,8 @@ impl Backoff {
         let (first, cap) = SCHEDULES[reason as usize];
         let before = *attempts;
         *attempts = attempts.saturating_add(1);
-        // Only the first retry with a corrected route or timestamp is immediate. Otherwise a store
-        // that keeps returning region errors would be retried in a tight loop.
+        // Only the first retry with a corrected route or timestamp is immediate. Later retries back
+        // off, so that a store that keeps returning region errors is not retried in a tight loop.
         let doublings = match (reason, before) {
             (BackoffReason::Route | BackoffReason::Conflict, 0) => return Duration::ZERO,
             (BackoffReason::Route | BackoffReason::Conflict, n) => n - 1,
@@ -120,8 +121,7 @@ mod tests {
                 let wait = backoff.next(reason);
                 assert!(
                     full / 2 <= wait && wait <= full,
-                    "{reason:?} attempt {i}: delay {wait:?} is not between half of {full:?} and \
-                     all of it"
+                    "{reason:?} attempt {i}: delay {wait:?} is not between 50% and 100% of {full:?}"
                 );
             }
         }

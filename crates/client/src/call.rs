@@ -2,12 +2,12 @@
 //!
 //! A call is split into sub-requests, each of which targets one region. At any time a sub-request
 //! is either queued, in flight to a store, in flight to the scheduler, or backing off. The driver
-//! ([`Call::step`]) must respond to every output except `Done` with exactly one input. The call
-//! ends when no sub-request is left.
+//! passes inputs to [`Call::step`], and must respond to every output except `Done` with exactly one
+//! input. The call ends when no sub-requests remain.
 //!
 //! Invariants:
 //! 1. A write that may have been executed is retried only if both its [`Effect`] and the caller's
-//!    options allow it. If the retry fails in any way, the result is [`Error::Undetermined`],
+//!    options allow a retry. If the retry fails in any way, the result is [`Error::Undetermined`],
 //!    because the first attempt may still take effect.
 //! 2. No sub-request outlives the call's deadline. A backoff that would end after the deadline is
 //!    not started.
@@ -15,7 +15,7 @@
 //!
 //! Retrying an idempotent write is not linearizable. The first attempt may be delayed and take
 //! effect after the retry has succeeded, overwriting a value that another client wrote in between.
-//! TiKV's own clients accept this risk. Use [`AmbiguousWrites::Report`] to avoid it.
+//! TiKV's own clients accept this risk. Use [`AmbiguousWrites::Report`] to avoid the risk.
 
 use std::{collections::VecDeque, fmt, time::Duration};
 
@@ -41,8 +41,8 @@ pub enum AmbiguousWrites {
     /// Retry the write.
     #[default]
     Retry,
-    /// Return [`Error::Undetermined`]. Use this when the history must be linearizable, for example
-    /// for a checker.
+    /// Return [`Error::Undetermined`]. Use this mode when writes must be linearizable, for example
+    /// when recording a history for a linearizability checker.
     Report,
 }
 
@@ -97,7 +97,7 @@ pub enum Output {
     /// Send a request to a store. Report [`Failure::NoAnswer`] if there is no response within
     /// `timeout`.
     Send {
-        /// The sub-request id to pass back with the result.
+        /// The sub-request ID to pass back with the result.
         piece: SubRequestId,
         /// The destination store and region.
         target: Target,
@@ -108,7 +108,7 @@ pub enum Output {
     },
     /// Query the scheduler for a route. Report an error if there is no response within `timeout`.
     Ask {
-        /// The sub-request id to pass back with the result.
+        /// The sub-request ID to pass back with the result.
         piece: SubRequestId,
         /// The route query to send.
         question: RouteQuery,
@@ -117,7 +117,7 @@ pub enum Output {
     },
     /// Start a timer, and pass [`Input::Timer`] when it expires.
     Wait {
-        /// The sub-request id to pass back when the timer expires.
+        /// The sub-request ID to pass back when the timer expires.
         piece: SubRequestId,
         /// How long to wait.
         duration: Duration,
@@ -138,7 +138,8 @@ struct SubRequest {
     backoff: Backoff,
     /// The first error, which is reported if the call times out.
     first_error: Option<Error>,
-    /// Set, with the reason, if an earlier attempt of this write may have been executed.
+    /// If an earlier attempt of this write may have been executed, the reason why its outcome is
+    /// unknown.
     maybe_executed: Option<String>,
     /// Whether a store may have received an earlier attempt.
     is_retry: bool,
@@ -155,8 +156,8 @@ struct Sent {
 }
 
 /// The maximum number of consecutive route queries before backing off. Resolving a region, its
-/// leader's store and the store's address can take three queries, and the region may change in the
-/// meantime.
+/// leader's store and the store's address can take three queries. The limit allows for a second
+/// round, in case the region changes in the meantime.
 const ROUTE_QUERIES_MAX: u32 = 6;
 
 impl SubRequest {
@@ -174,7 +175,7 @@ impl SubRequest {
         }
     }
 
-    /// Creates a sub-request for keys split off from this batch. It inherits this sub-request's
+    /// Creates a sub-request for keys split off from this batch. The new sub-request inherits the
     /// retry history.
     fn split_off(&mut self, request: Request) -> SubRequest {
         SubRequest {
@@ -318,8 +319,9 @@ impl Call {
             Located::Ask(query) => {
                 sub_request.route_queries += 1;
                 let query = match query {
-                    // The same query did not help last time, so the region that started at `end` no
-                    // longer exists. Look up the region that contains `end` instead.
+                    // The previous attempt sent the same query and did not find a route, so the
+                    // region that started at `end` no longer exists. Look up the region that
+                    // contains `end` instead.
                     RouteQuery::RegionBefore(end)
                         if sub_request.last_query
                             == Some(RouteQuery::RegionBefore(end.clone())) =>
@@ -380,8 +382,8 @@ impl Call {
                     ctx.cache.confirm(sent.target.context.region_id, sent.target.store);
                 }
                 match next {
-                    // The range operation made progress, so reset the retry state for its next
-                    // step.
+                    // The range operation made progress, so reset the retry state for the next
+                    // request.
                     Some(request) => {
                         *sub_request = SubRequest {
                             page: sub_request.page,
@@ -448,9 +450,9 @@ impl Call {
         self.back_off(id, BackoffReason::Busy, Duration::ZERO, Error::Region(error), ctx)
     }
 
-    /// Shrinks a read that the store rejected, in case the response exceeded the store's size
-    /// limit. The client cannot know the response size in advance. Returns false if the request
-    /// cannot be made smaller.
+    /// Shrinks a read that the store rejected. The rejection may mean that the response exceeded
+    /// the store's size limit, and the client cannot know the response size in advance. Returns
+    /// false if the request cannot be made smaller.
     fn shrink_read(&mut self, id: SubRequestId, sent: &Sent) -> bool {
         let Some(sub_request) = self.sub_requests.get_mut(id.0).and_then(Option::as_mut) else {
             return false;
@@ -531,7 +533,7 @@ impl Call {
         }
     }
 
-    /// Backs off for at least `at_least` before retrying a sub-request. Records `error` if it is
+    /// Backs off for at least `min_delay` before retrying a sub-request. Records `error` if it is
     /// the sub-request's first error.
     fn back_off(
         &mut self,
@@ -571,8 +573,8 @@ impl Call {
         Error::Timeout { operation: self.operation.to_string(), after, cause: cause.map(Box::new) }
     }
 
-    /// Returns `error` for a definite failure of this attempt, or `Undetermined` if an earlier
-    /// attempt may have been executed.
+    /// Returns the error to report after an attempt has definitely failed. The result is
+    /// `Undetermined` if an earlier attempt may have been executed, and `error` if not.
     fn failed(&mut self, id: SubRequestId, error: Error) -> Error {
         let maybe = self
             .sub_requests
@@ -597,7 +599,8 @@ struct StepContext<'a> {
     outputs: &'a mut Vec<Output>,
 }
 
-/// Describes the operation in error messages. It is formatted only if an error occurs.
+/// A description of the operation for error messages. The description is formatted only if an error
+/// occurs.
 #[derive(Debug)]
 struct Operation {
     name: &'static str,

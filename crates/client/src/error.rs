@@ -23,8 +23,8 @@ pub enum Kind {
     Refused,
     /// A write may or may not have taken effect.
     Undetermined,
-    /// The transaction conflicted with another one and has ended. Retrying in a new transaction may
-    /// succeed.
+    /// The transaction conflicted with another transaction and has been aborted. Retrying in a new
+    /// transaction may succeed.
     Conflict,
     /// A protocol violation, caused by a bug in the client or the server.
     Bug,
@@ -35,8 +35,8 @@ pub enum Kind {
 pub struct EndpointFailure {
     /// The endpoint address, as configured by the user.
     pub endpoint: String,
-    /// A short description of the failure. It ends with an error code unless the endpoint was
-    /// simply unreachable.
+    /// A short description of the failure. The description ends with an error code, unless the
+    /// failure is an ordinary connection failure or timeout.
     pub reason: String,
 }
 
@@ -73,7 +73,7 @@ pub enum Error {
     /// A store could not be reached or did not respond.
     #[error("store {store} at {address} is unreachable: {}", split_code(reason).1)]
     StoreUnreachable {
-        /// The store id.
+        /// The store ID.
         store: StoreId,
         /// The address that the client tried.
         address: String,
@@ -91,8 +91,8 @@ pub enum Error {
         /// The reason for the rejection.
         message: String,
     },
-    /// The operation timed out. A single write was definitely not executed, but a batch or range
-    /// operation may have been partially applied.
+    /// The operation timed out. If the operation was a single-key write, it was definitely not
+    /// executed. A batch or range operation may have been partially applied.
     #[error("{operation} timed out after {after:?}{}", format_first_error(.cause))]
     Timeout {
         /// A description of the operation.
@@ -142,8 +142,8 @@ pub enum Error {
         /// The locked key.
         key: Bytes,
     },
-    /// The transaction was rolled back, either because it could not commit or by another client
-    /// that resolved its locks.
+    /// The transaction was rolled back. Either the commit failed, or another client rolled the
+    /// transaction back while resolving its locks.
     #[error("transaction {start_ts} was rolled back: {reason}")]
     Aborted {
         /// The start timestamp of the transaction.
@@ -175,13 +175,13 @@ impl Error {
         Error::Refused { code, message: message.into() }
     }
 
-    /// Returns the error's catalogue code. A timeout has the code of its first cause, because that
-    /// is the problem to fix.
+    /// Returns the error's catalogue code. A timeout has the code of its first error, because that
+    /// error is the root cause.
     pub fn code(&self) -> Code {
         match self {
             Error::SchedulerUnreachable { failures } => {
-                // Use an endpoint's code only if all endpoints agree on it. An unreachable endpoint
-                // might have responded differently.
+                // Use an endpoint's code only if all endpoints report the same code. If an endpoint
+                // is unreachable, its response is unknown, so use the generic code.
                 let mut codes = failures.iter().map(|failure| split_code(&failure.reason).0);
                 let first = codes.next().flatten();
                 first
@@ -238,7 +238,8 @@ impl Error {
         self.kind() == Kind::Unavailable
     }
 
-    /// Returns an explanation of the error, if there is a more specific one than the catalogue's.
+    /// Returns an explanation that is more specific than the one in the error catalogue, or `None`
+    /// if the catalogue's explanation applies.
     pub fn cause(&self) -> Option<&'static str> {
         match self {
             Error::BadAnswer { .. } => {

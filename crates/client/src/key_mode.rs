@@ -2,7 +2,7 @@
 //!
 //! - The **user key** is the key that the application sees.
 //! - The **request key** is sent to the store. In API V1 it is the user key. In API V2 the user key
-//!   is prefixed with `r` (raw) or `x` (transactional) and a three-byte keyspace id.
+//!   is prefixed with `r` (raw) or `x` (transactional) and a three-byte keyspace ID.
 //! - The **region key** is the form used in region boundaries. In raw API V1 it is the request key.
 //!   Otherwise it is the memcomparable encoding of the request key.
 //!
@@ -16,10 +16,10 @@ const RAW_PREFIX: u8 = b'r';
 /// The first byte of transactional keys in API V2.
 const TXN_PREFIX: u8 = b'x';
 
-/// The id of the default keyspace, which exists in every cluster.
+/// The ID of the default keyspace, which exists in every cluster.
 pub const DEFAULT_KEYSPACE: u32 = 0;
 
-/// The exclusive upper bound of keyspace ids, which are three bytes long.
+/// The exclusive upper bound of keyspace IDs, which are three bytes long.
 const KEYSPACE_END: u32 = 1 << 24;
 
 /// The encoding of user keys in requests and region boundaries.
@@ -31,7 +31,7 @@ pub enum KeyLayout {
     RawV1,
     /// Raw keys in an API V2 keyspace.
     RawV2 {
-        /// The keyspace id. Must be less than 2^24.
+        /// The keyspace ID. Must be less than 2^24.
         keyspace: u32,
     },
     /// Transactional keys in API V1. Requests contain user keys, and region boundaries are
@@ -39,14 +39,14 @@ pub enum KeyLayout {
     TxnV1,
     /// Transactional keys in an API V2 keyspace.
     TxnV2 {
-        /// The keyspace id. Must be less than 2^24.
+        /// The keyspace ID. Must be less than 2^24.
         keyspace: u32,
     },
 }
 
 impl KeyLayout {
-    /// Returns the raw key layout for a cluster in API mode `mode`. In V2 it uses the `DEFAULT`
-    /// keyspace.
+    /// Returns the raw key layout for a cluster in API mode `mode`. In V2, the layout uses the
+    /// `DEFAULT` keyspace.
     pub fn raw(mode: ApiMode) -> KeyLayout {
         match mode {
             ApiMode::V1 | ApiMode::V1Ttl => KeyLayout::RawV1,
@@ -54,9 +54,9 @@ impl KeyLayout {
         }
     }
 
-    /// Returns the transactional key layout for a cluster in API mode `mode`. In V2 it uses the
-    /// `DEFAULT` keyspace. A cluster in mode v1ttl does not support transactions and rejects
-    /// transactional requests.
+    /// Returns the transactional key layout for a cluster in API mode `mode`. In V2, the layout
+    /// uses the `DEFAULT` keyspace. A cluster in mode v1ttl does not support transactions and
+    /// rejects transactional requests.
     pub fn txn(mode: ApiMode) -> KeyLayout {
         match mode {
             ApiMode::V1 | ApiMode::V1Ttl => KeyLayout::TxnV1,
@@ -75,14 +75,14 @@ impl KeyLayout {
     /// Returns the API version to set in the request context.
     pub fn api_version(self) -> ApiVersion {
         match self {
-            // Requests use V1 even in mode v1ttl. TTL support is a store setting, and TiKV accepts
-            // no other request version for it.
+            // Requests use API version V1 even in mode v1ttl. TTL support is a store setting, and
+            // TiKV accepts only V1 requests in that mode.
             KeyLayout::RawV1 | KeyLayout::TxnV1 => ApiVersion::V1,
             KeyLayout::RawV2 { .. } | KeyLayout::TxnV2 { .. } => ApiVersion::V2,
         }
     }
 
-    /// Returns the keyspace id, or `None` in API V1.
+    /// Returns the keyspace ID, or `None` in API V1.
     pub fn keyspace(self) -> Option<u32> {
         match self {
             KeyLayout::RawV1 | KeyLayout::TxnV1 => None,
@@ -131,7 +131,7 @@ impl KeyLayout {
     }
 
     /// Converts a request key to a region key. Do not pass the empty end key of an unbounded range,
-    /// which has no region key.
+    /// because an unbounded end has no region key.
     pub fn region_key(self, request: &Bytes) -> Bytes {
         match self {
             KeyLayout::RawV1 => request.clone(),
@@ -152,7 +152,7 @@ impl KeyLayout {
     }
 }
 
-/// Builds an API V2 key prefix from the key mode byte and the keyspace id.
+/// Builds an API V2 key prefix from the key mode byte and the keyspace ID.
 fn prefix(kind: u8, keyspace: u32) -> [u8; 4] {
     debug_assert!(keyspace < KEYSPACE_END, "keyspace id must fit in three bytes");
     let [_, a, b, c] = keyspace.to_be_bytes();

@@ -1,8 +1,9 @@
 //! Keyspaces, and the key ranges that hold data in API mode v2.
 //!
-//! A v2 cluster stores raw keys under `r` and transactional keys under `x`, each followed by a
-//! three-byte keyspace id. Stores do not check that the id is registered. TiDB and TinySQL without
-//! a keyspace write keys that start with `m` or `t`, and they send API version V1.
+//! A v2 cluster stores raw keys under the prefix `r` and transactional keys under the prefix `x`. A
+//! three-byte keyspace ID follows the prefix. Stores do not check that the ID is registered. When
+//! TiDB and TinySQL run without a keyspace, they write keys that start with `m` or `t`, and send
+//! API version V1.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +12,14 @@ use types::{KeyMode, KeyRange, KeyspaceState};
 /// The name of keyspace 0, which exists in every cluster.
 pub const DEFAULT_NAME: &str = "DEFAULT";
 
-/// The largest keyspace id. The id is stored in three bytes of each key.
+/// The largest keyspace ID. The ID is stored in three bytes of each key.
 pub const ID_MAX: u32 = (1 << 24) - 1;
 
 /// The metadata of a keyspace that is registered with the scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Keyspace {
-    /// The id that prefixes the keyspace's keys.
+    /// The ID that prefixes the keyspace's keys.
     pub id: u32,
     /// The unique name.
     pub name: String,
@@ -35,7 +36,8 @@ impl Keyspace {
     }
 }
 
-/// Returns the sorted ranges of request keys in which a v2 cluster accepts data of key mode `kind`.
+/// Returns the ranges in which a v2 cluster accepts data of the given key mode. The ranges are
+/// sorted and consist of request keys.
 pub fn data_ranges(kind: KeyMode) -> Vec<KeyRange> {
     let first_bytes: &[u8] = match kind {
         KeyMode::Raw => b"r",

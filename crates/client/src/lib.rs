@@ -5,21 +5,21 @@
 //! [`TxnClient`].
 //!
 //! The routing and retry logic does no I/O. A [`Call`] is a state machine for one user operation,
-//! from its first request to its result. Its inputs are store responses, transport failures,
-//! scheduler responses and timers. Its outputs tell a driver to send a request, query the
+//! from the first request to the result. The inputs of a call are store responses, transport
+//! failures, scheduler responses and timers. The outputs tell a driver to send a request, query the
 //! scheduler, wait, or return the result. All calls of a client share one [`RegionCache`]. The gRPC
 //! driver (module [`shell`]) and the simulator execute the same outputs.
 //!
 //! Invariants:
 //! 1. A write that may have been executed is retried only if executing it twice is safe
-//!    ([`request::Effect`]). If its outcome remains unknown, the result is [`Error::Undetermined`],
-//!    never a definite failure.
+//!    ([`request::Effect`]). If the outcome of the write remains unknown, the result is
+//!    [`Error::Undetermined`], never a definite failure.
 //! 2. Every retry loop is bounded by the call's deadline, and every retry after the first one backs
 //!    off ([`backoff`]).
 //! 3. A timeout error carries the first error that occurred, not the last.
 //!
-//! The cores (all modules except `shell`) do not read a clock, use a system random source or depend
-//! on protobuf. Time and random seeds are passed in.
+//! All modules except `shell` are deterministic. They do not read a clock, use a system random
+//! source or depend on protobuf. Time and random seeds are passed in.
 #![forbid(unsafe_code)]
 
 pub mod backoff;

@@ -1,12 +1,12 @@
 //! Client bugs that the `mutants` feature of the `types` crate can inject. The store simulator must
-//! detect each one. Tags such as T1 refer to the catalogue of real-world bugs.
+//! detect each of these bugs.
 
 /// The name of each mutant and the violation that it causes.
 pub const MUTANTS: &[(&str, &str)] = &[
     (
         "client_commits_half_prewritten",
-        "lock resolution commits a partially prewritten transaction (T1)",
+        "lock resolution commits a partially prewritten transaction",
     ),
-    ("client_doubt_is_failure", "a commit with an undetermined outcome is reported as failed (T6)"),
-    ("client_passes_live_locks", "a read misses a write committed before its timestamp (T3)"),
+    ("client_doubt_is_failure", "a commit with an undetermined outcome is reported as failed"),
+    ("client_passes_live_locks", "a read misses a write committed before its timestamp"),
 ];

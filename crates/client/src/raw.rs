@@ -2,8 +2,8 @@
 //!
 //! A point operation is a single request. A batch is sorted and split at region boundaries, and its
 //! parts are sent concurrently. A range operation (scan, delete range, checksum) visits regions
-//! sequentially, because each response determines where the next request starts. Transactional
-//! commands pass through this module to `txn/plan.rs`, which handles them in the same way.
+//! sequentially, because each response determines where the next request starts. This module
+//! delegates transactional commands to `txn/plan.rs`, which splits and merges them in the same way.
 //!
 //! Invariant: every response either advances a range operation or ends it. A response with keys out
 //! of range or out of order is rejected as invalid, so a faulty store cannot make the client loop
@@ -34,8 +34,8 @@ pub(crate) enum RoutingKey {
     Before(Bytes),
 }
 
-/// Validates a user request, converts its keys to request keys, and splits it into requests within
-/// the batch size limits. Splitting at region boundaries happens later, in `fit`.
+/// Validates a user request, converts its keys to request keys, and splits it into requests that
+/// respect the batch size limits. Splitting at region boundaries happens later, in `fit`.
 pub(crate) fn prepare(request: Request, layout: KeyLayout) -> Result<Vec<Request>> {
     let wrap = |user: Bytes| -> Result<Bytes> {
         check_key(&user)?;
@@ -164,9 +164,11 @@ pub(crate) fn routing_key(request: &Request) -> RoutingKey {
     }
 }
 
-/// Restricts `request` to `region`, which must contain its routing key, and limits a scan to `page`
-/// pairs. Returns the request to send and, for a batch, a request with the keys that belong to
-/// other regions.
+/// Restricts `request` to `region`, and limits a scan to `page_size` pairs. The region must contain
+/// the request's routing key.
+///
+/// Returns the request to send. For a batch, also returns a second request with the keys that
+/// belong to other regions.
 pub(crate) fn fit(
     request: &Request,
     region: &KeyRange,
@@ -224,8 +226,9 @@ pub(crate) fn clamp(range: &KeyRange, region: &KeyRange, layout: KeyLayout) -> R
     Ok(range.intersect(&KeyRange { start: bound(&region.start)?, end: bound(&region.end)? }))
 }
 
-/// Splits a batch read whose response exceeds the store's size limit, and returns the second half.
-/// Returns `None` if the request cannot be split.
+/// Splits a batch read in half, for use when the response exceeds the store's size limit. Leaves
+/// the first half in `request` and returns the second half. Returns `None` if the request cannot be
+/// split.
 pub(crate) fn halve(request: &mut Request) -> Option<Request> {
     match request {
         Request::BatchGet { cf, keys } if keys.len() > 1 => {
@@ -241,7 +244,8 @@ pub(crate) fn halve(request: &mut Request) -> Option<Request> {
 pub(crate) enum Merge {
     /// The response to a point operation.
     Single(Option<Response>),
-    /// The keys of a batch get in the caller's order, and the values found so far by user key.
+    /// The state of a batch get: the requested keys in the caller's order, and a map from user keys
+    /// to the values found so far.
     Values { wanted: Vec<Bytes>, found: HashMap<Bytes, Bytes> },
     /// The pairs scanned so far, in scan order.
     Pairs(Vec<Pair>),
@@ -344,7 +348,7 @@ impl Merge {
     }
 
     /// Returns the merged result after all requests have completed. Returns `None` if a point
-    /// operation has no response, which `absorb` rules out.
+    /// operation has no response, but `absorb` guarantees that this cannot happen.
     pub(crate) fn finish(&mut self) -> Option<Response> {
         match self {
             Merge::Single(response) => response.take(),
@@ -355,7 +359,8 @@ impl Merge {
             Merge::Pairs(pairs) => Some(Response::Pairs(std::mem::take(pairs))),
             Merge::Done => Some(Response::Done),
             Merge::Checksum(sum) => Some(Response::Checksum(*sum)),
-            // Only a read can be empty and complete without sending a request.
+            // A command completes without any response only if it is a read of no keys or of an
+            // empty range.
             Merge::Txn(merged) => {
                 let nothing = || TxnResponse::ok(Reply::Pairs(Vec::new()));
                 Some(Response::Txn(Box::new(merged.take().unwrap_or_else(nothing))))
@@ -370,7 +375,8 @@ pub(crate) fn user_key(request: &Bytes, layout: KeyLayout) -> Result<Bytes, Stri
         .ok_or_else(|| format!("key {} is outside the keyspace", key::display(request)))
 }
 
-/// Returns the request for the part of the range after `done`, or `None` if the range is finished.
+/// Returns the request for the part of the range after `completed`, or `None` if the range is
+/// finished.
 fn after_range(request: &Request, done: &KeyRange) -> Option<Request> {
     let mut next = request.clone();
     let (Request::DeleteRange { range, .. } | Request::Checksum { range }) = &mut next else {
@@ -383,10 +389,10 @@ fn after_range(request: &Request, done: &KeyRange) -> Option<Request> {
     Some(next)
 }
 
-/// Validates `pairs`, the response to a scan of the range `sent` with limit `page`.
+/// Validates `pairs`, the response to a scan of the range `sent` with the limit `page_size`.
 ///
 /// # Errors
-/// Returns an error if there are more than `page` pairs, or if keys are out of range or out of
+/// Returns an error if there are more than `page_size` pairs, or if keys are out of range or out of
 /// order.
 pub(crate) fn check_page(
     sent: &KeyRange,
@@ -407,8 +413,8 @@ pub(crate) fn check_page(
     }
 }
 
-/// Advances a scan's remaining range and limit past `pairs`, the response to a scan of `sent` with
-/// limit `page`. Returns false if the scan is complete.
+/// Advances a scan's remaining range and limit past one page. `pairs` is the response to a scan of
+/// the range `sent` with the limit `page_size`. Returns false if the scan is complete.
 ///
 /// # Errors
 /// Returns an error if [`check_page`] rejects the response.
@@ -426,8 +432,8 @@ pub(crate) fn after_page(
     // Stores never truncate a response, so a short page means that the region is exhausted.
     match (direction, pairs.last().filter(|_| pairs.len() == page)) {
         (Direction::Forward, Some(last)) => range.start = [&last.key[..], &[0]].concat().into(),
-        // The scan has reached the start key. Stop here, because an empty start key would become an
-        // unbounded end.
+        // The reverse scan has reached the start key of the range. Stop here. The next request
+        // would use this key as its end key, and an empty end key would mean an unbounded range.
         (Direction::Reverse, Some(last)) if last.key == range.start => return Ok(false),
         (Direction::Reverse, Some(last)) => range.end = last.key.clone(),
         (Direction::Forward, None) if sent.end == range.end => return Ok(false),

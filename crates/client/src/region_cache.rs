@@ -1,14 +1,15 @@
 //! A cache of region ranges, region leaders and store addresses.
 //!
-//! Entries may be stale. Stores validate every request and return a region error if its route is
-//! wrong. An inserted region evicts the regions that it overlaps, unless one of them has a newer
-//! epoch. The range that covers a key changes only together with a version increase, so versions
-//! are comparable across overlapping regions.
+//! Entries may be stale. Stores validate every request, and return a region error if the request
+//! was routed incorrectly. Inserting a region evicts the cached regions that it overlaps. The
+//! insert is rejected if an overlapping region has a newer epoch. Epoch versions are comparable
+//! across overlapping regions, because every split or merge increases the version of the region
+//! that covers a key.
 //!
-//! An entry that fails is invalidated but not removed. The next lookup queries the scheduler, and
-//! any response replaces the entry. If the scheduler is unavailable, the entry is used again
-//! ([`RegionCache::fall_back`]). Stores keep serving without the scheduler, so routing must keep
-//! working too.
+//! When a request fails, its cache entry is invalidated but not removed. The next lookup queries
+//! the scheduler, and any response replaces the entry. If the scheduler is unavailable, the
+//! invalidated entry is used again ([`RegionCache::fall_back`]). Stores keep serving without the
+//! scheduler, so routing must keep working too.
 //!
 //! Invariant: cached regions never overlap, and each has at least one peer that can become leader.
 //!
@@ -58,7 +59,7 @@ struct Entry {
     region: Region,
     /// The index in `region.peers` of the peer to send requests to.
     peer: usize,
-    /// The number of consecutive peers that failed.
+    /// The number of peers that have failed in a row.
     failed: usize,
     is_invalidated: bool,
 }
@@ -68,8 +69,8 @@ impl Entry {
         &self.region.peers[self.peer]
     }
 
-    /// Switches to the next peer that can be leader. Returns false if all have been tried, in which
-    /// case the cached region is probably stale.
+    /// Switches to the next peer that can be leader. Returns false if every eligible peer has been
+    /// tried. The cached region is then probably stale.
     fn try_next_peer(&mut self) -> bool {
         self.failed += 1;
         let peers = &self.region.peers;
@@ -100,7 +101,7 @@ fn can_be_leader(peer: &Peer) -> bool {
     peer.role != PeerRole::Learner
 }
 
-/// Caches regions by key range and store addresses by store id.
+/// Caches regions by key range and store addresses by store ID.
 #[derive(Debug, Default)]
 pub struct RegionCache {
     regions: BTreeMap<Bytes, Entry>,
@@ -153,8 +154,8 @@ impl RegionCache {
             // This key sorts after every valid key, so it falls in the last region.
             return Located::Ask(RouteQuery::RegionOf(vec![0xff; limits::BOUND_BYTES_MAX].into()));
         }
-        // The scheduler looks up regions by a contained key. The wanted region contains `end`,
-        // unless `end` is the start key of the next region.
+        // The scheduler can only look up a region by a key that the region contains. The target
+        // region contains `end`, unless `end` is the start key of the next region.
         let end = Bytes::copy_from_slice(end);
         Located::Ask(if self.regions.contains_key(&end) {
             RouteQuery::RegionBefore(end)
@@ -204,7 +205,8 @@ impl RegionCache {
         let (code, message) = match &route {
             Route::NoRegion => (Code::RegionNotFound, "no region found for the key".to_owned()),
             Route::NoStore(store) => (Code::StoreUnreachable, format!("store {store} not found")),
-            // The scheduler's copy of the region is older than the one that a store sent us.
+            // If the update is rejected, the scheduler's copy of the region is older than the
+            // cached copy that a store reported.
             Route::Region { region, .. } => {
                 (Code::EpochNotMatch, format!("region {} has a stale epoch", region.id))
             }
@@ -227,7 +229,8 @@ impl RegionCache {
             }
             Route::NoRegion => false,
             Route::NoStore(store) => {
-                // The store was removed. Its regions now have other leaders or newer epochs.
+                // The store was removed, so the regions that it led must have other leaders or
+                // newer epochs by now.
                 self.addresses.remove(&store);
                 let led: Vec<RegionId> = self
                     .regions
@@ -248,8 +251,8 @@ impl RegionCache {
     }
 
     /// Falls back to cached data when the scheduler cannot serve `query`. The invalidated entry is
-    /// used again until it fails once more. If the query is for a store with no cached address, its
-    /// regions switch to their next peer.
+    /// used again until the next failure. If the query is for a store with no cached address, the
+    /// regions that are routed to that store switch to their next peer.
     pub fn fall_back(&mut self, query: &RouteQuery) {
         let before = match query {
             RouteQuery::Store(store) => {
@@ -278,8 +281,8 @@ impl RegionCache {
         self.fall_back(query)
     }
 
-    /// Inserts a region and evicts the regions that it overlaps. Returns false if a newer valid
-    /// entry overlaps it, or if it has no peer that can be leader.
+    /// Inserts a region and evicts the cached regions that it overlaps. Returns false if the region
+    /// overlaps a valid entry with a newer epoch, or if the region has no peer that can be leader.
     pub fn insert(&mut self, region: Region, leader: Option<StoreId>) -> bool {
         let Some(first) = region.peers.iter().position(can_be_leader) else { return false };
         let known = self.starts.get(&region.id).and_then(|start| self.regions.get(start));
@@ -410,8 +413,8 @@ impl RegionCache {
         BackoffReason::Route
     }
 
-    /// Handles an `EpochNotMatch` error from `store` by caching the `current` regions. Invalidates
-    /// `region` if none of them can be cached.
+    /// Handles an `EpochNotMatch` error from `store` by caching the `current` regions from the
+    /// error. Invalidates `region` if none of the `current` regions can be cached.
     pub fn on_epoch_not_match(&mut self, region: RegionId, store: StoreId, current: &[Region]) {
         let mut updated = false;
         for new in current {
@@ -424,8 +427,9 @@ impl RegionCache {
         }
     }
 
-    /// Handles a request for `region` that could not be sent to `store` or received no response.
-    /// Invalidates the store's address and switches to the region's next peer.
+    /// Handles a transport failure of a request for `region` on `store`: the request was not sent
+    /// or received no response. Invalidates the store's address and switches to the region's next
+    /// peer.
     pub fn on_store_failure(&mut self, region: RegionId, store: StoreId) {
         // The store may have moved to another address.
         self.invalidate_store(store);

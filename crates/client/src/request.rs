@@ -1,7 +1,8 @@
 //! Request and response types, independent of protobuf.
 //!
-//! [`Request`] is used at two levels. The user passes it to a call with user keys. The call sends
-//! it to a store with request keys (see `key_mode.rs`), restricted to one region.
+//! [`Request`] is used at two levels. The request that the user passes to a call contains user
+//! keys. The requests that the call sends to stores contain request keys (see `key_mode.rs`), and
+//! each is restricted to one region.
 
 use std::{sync::Arc, time::Duration};
 
@@ -161,8 +162,8 @@ pub enum Request {
     Txn(Command),
 }
 
-/// The effect of executing a request twice, which determines whether it can be retried after a lost
-/// response.
+/// The effect of executing a request twice. This determines whether the request can be retried
+/// after a lost response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// The request changes nothing, or its changes are harmless if the outcome is unknown. Always
@@ -227,8 +228,8 @@ pub enum TimeToLive {
     Seconds(u64),
 }
 
-/// A checksum of a set of key-value pairs. It does not depend on how the pairs are divided into
-/// regions.
+/// A checksum of a set of key-value pairs. The checksum does not depend on how the pairs are
+/// divided into regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
     /// The XOR of the CRC-64/XZ of each pair's key and value. Keys are request keys, including any
@@ -271,11 +272,11 @@ pub use Response as Answer;
 /// The destination of a request: a store and a region on that store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// The store id.
+    /// The store ID.
     pub store: StoreId,
     /// The store's address, as `host:port`.
     pub address: Arc<str>,
-    /// The request context, with the region id, region epoch and peer.
+    /// The request context, with the region ID, region epoch and peer.
     pub context: RequestContext,
 }
 
@@ -297,7 +298,7 @@ pub enum StoreError {
     Nonsense(String),
 }
 
-/// A transport failure, after which no response from the store is available.
+/// A transport failure that left the client without a response from the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// No connection could be established, so the store did not receive the request.
@@ -344,7 +345,7 @@ pub enum Route {
     NoRegion,
     /// The address of a store.
     Store {
-        /// The store id.
+        /// The store ID.
         store: StoreId,
         /// The store's address, as `host:port`.
         address: String,
@@ -359,8 +360,8 @@ pub type Reply = Result<Response, StoreError>;
 /// The result of a [`RouteQuery`].
 pub type RouteReply = Result<Route, Error>;
 
-/// Converts a TTL to whole seconds, rounding up. Returns 0 (no expiry) only for `None`, so that a
-/// TTL below one second still expires.
+/// Converts a TTL to whole seconds, rounding up. The minimum is one second, so that a very short
+/// TTL still expires. Returns 0 (no expiry) only for `None`.
 pub fn ttl_secs(ttl: Option<Duration>) -> u64 {
     ttl.map_or(0, |ttl| ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0))
         .max(u64::from(ttl.is_some()))

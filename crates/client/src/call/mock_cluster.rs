@@ -22,7 +22,7 @@ pub(crate) enum Fault {
     NotSent,
     /// The request is executed, but the response is lost.
     ResponseLost,
-    /// The request is lost and not executed. The client cannot distinguish this from
+    /// The request is lost and not executed. The client cannot distinguish this fault from
     /// `ResponseLost`.
     RequestLost,
     /// The store returns this response without executing the request.
@@ -31,11 +31,12 @@ pub(crate) enum Fault {
     Scheduler(Error),
     /// The scheduler returns this route instead of the correct one.
     Route(Route),
-    /// The request times out, but is executed later, just before the next request that is served.
+    /// The request times out, but is delayed rather than lost. The store executes it just before
+    /// serving the next request.
     Late,
     /// A region splits at this user key before the request arrives.
     Split(&'static str),
-    /// The client crashes. The flag says whether the request was sent first.
+    /// The client crashes. The flag is true if the request was sent before the crash.
     Crash(bool),
 }
 
@@ -56,7 +57,8 @@ pub(crate) struct MockCluster {
     pub(crate) log: Vec<String>,
     pub(crate) in_flight_max: usize,
     next_region: u64,
-    /// Responses with more pairs than this are rejected, to simulate a store's response size limit.
+    /// The maximum number of pairs in a response. Larger responses are rejected, to simulate a
+    /// store's response size limit.
     pub(crate) pairs_max: usize,
     /// The transactional (MVCC) data.
     pub(crate) txn_store: MockTxnStore,
@@ -113,7 +115,7 @@ impl MockCluster {
         self
     }
 
-    /// Splits a region at a user key. The right half gets a new region id. Does nothing if the key
+    /// Splits a region at a user key. The right half gets a new region ID. Does nothing if the key
     /// is already a boundary.
     pub(crate) fn split(&mut self, user: Bytes) {
         let bound = self.layout.region_key(&self.layout.request_key(user));
@@ -267,7 +269,7 @@ impl MockCluster {
             );
             assert!(
                 !wait.is_zero(),
-                "lock wait must not be zero, which selects the store's default"
+                "lock wait must not be zero, because zero selects the store's default wait time"
             );
         }
         let what =

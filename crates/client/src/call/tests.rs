@@ -142,7 +142,7 @@ fn split_is_handled_without_scheduler_query() {
     cluster.split("m".into());
     cluster.run(get("z")).unwrap();
     insta::assert_snapshot!(log(&cluster), @r"
-    get z to region 1 on 1: the epoch of the region has changed
+    get z to region 1 on 1: region epoch does not match
     get z to region 2 on 1: ok
     ");
 }
@@ -153,7 +153,7 @@ fn batch_is_resplit_after_region_split() {
     cluster.split("c".into());
     cluster.run(batch_put(&["a", "b", "c", "d"])).unwrap();
     insta::assert_snapshot!(log(&cluster), @r"
-    batch put a b c d to region 1 on 1: the epoch of the region has changed
+    batch put a b c d to region 1 on 1: region epoch does not match
     batch put a b to region 1 on 1: ok
     batch put c d to region 2 on 1: ok
     ");
@@ -181,7 +181,7 @@ fn stale_routes_are_invalidated() {
     let mut cluster = warm(&[]).faults([region_error(store_not_match)]);
     cluster.run(put("a", "1")).unwrap();
     insta::assert_snapshot!(log(&cluster), @r"
-    put a to region 1 on 1: this is store 9, the request is for store 1
+    put a to region 1 on 1: request for store 1 was sent to store 9
     ask: region of a
     ask: store 1
     put a to region 1 on 1: ok
@@ -232,7 +232,7 @@ fn cached_routes_are_reused_without_scheduler() {
     cluster.scheduler_error = Some(unreachable());
     assert_eq!(cluster.run(put("a", "1")), Ok(Response::Done));
     insta::assert_snapshot!(log(&cluster), @r"
-    put a to region 1 on 1: no answer
+    put a to region 1 on 1: no response
     wait
     ask: failed
     wait
@@ -267,7 +267,7 @@ fn cas_without_response_is_never_retried() {
         let mut cluster = warm(&[]).faults([lost]);
         let error = cluster.run(cas("a", None, "1")).unwrap_err();
         insta::allow_duplicates! {
-            insta::assert_snapshot!(error, @"the outcome of compare and swap a is not known: store 1 at s1:1 did not answer: timed out");
+            insta::assert_snapshot!(error, @"the outcome of compare and swap a is undetermined: store 1 at s1:1 is unreachable: timed out");
         }
         assert_eq!(cluster.data.contains_key(&Bytes::from("a")), applied);
         assert_eq!(cluster.log.len(), 1);
@@ -291,12 +291,13 @@ fn failed_retry_after_lost_response_is_undetermined() {
     let mut cluster = warm(&[]).faults([Fault::ResponseLost, rejected]);
     cluster.regions[0].0.peers.truncate(1);
     let error = cluster.run(put("a", "1")).unwrap_err();
-    insta::assert_snapshot!(error, @"the outcome of put a is not known: store 1 at s1:1 did not answer: timed out; sent again: stopped");
+    insta::assert_snapshot!(error, @"the outcome of put a is undetermined: store 1 at s1:1 is unreachable: timed out; retry failed: stopped");
     // The outcome is also undetermined if the retries time out.
     let mut cluster = warm(&[]).faults([Fault::ResponseLost]);
     cluster.default_fault = busy(0);
     assert_eq!(cluster.run(put("a", "1")).unwrap_err().code(), Code::Undetermined);
-    // It is also undetermined for a part of a batch that is split off after the request was lost.
+    // A sub-request that is split off from a batch after a lost request also has an undetermined
+    // outcome.
     let mut cluster = warm(&[]).faults([Fault::RequestLost]);
     cluster.split("c".into());
     cluster.default_fault =
@@ -310,7 +311,7 @@ fn undetermined_region_error_is_retried_only_for_reads() {
         || region_error(RegionError::Undetermined { reason: "leadership changed".to_owned() });
     let mut cluster = warm(&[]).faults([undetermined()]);
     let error = cluster.run(put("a", "1")).unwrap_err();
-    insta::assert_snapshot!(error, @"the outcome of put a is not known: leadership changed");
+    insta::assert_snapshot!(error, @"the outcome of put a is undetermined: leadership changed");
     assert!(!error.is_retryable());
     let mut cluster = warm(&[]).faults([undetermined()]);
     assert_eq!(cluster.run(get("a")), Ok(Response::Value(None)), "a read must be retried");
@@ -419,7 +420,7 @@ fn transient_scheduler_errors_are_retried() {
     ask: store 1
     get a to region 1 on 1: ok
     ");
-    // A cluster id mismatch is not retried.
+    // A cluster ID mismatch is not retried.
     let mismatch =
         Error::Scheduler { code: Code::ClusterMismatch, message: "mine is 7".to_owned() };
     let mut cluster =
@@ -540,8 +541,8 @@ fn reverse_scan_with_empty_cache_finds_last_region() {
     ask: region before c
     scan of [, c) limit 100 to region 1 on 1: ok
     ");
-    // If the end key starts an uncached region, the client looks up that region and then the
-    // previous one.
+    // If the scan's end key is the start key of an uncached region, the client first looks up that
+    // region and then the preceding region.
     cluster.cache = RegionCache::new();
     cluster.log.clear();
     assert_eq!(keys(cluster.run(scan("", "e", 1, Direction::Reverse))), ["a"]);
@@ -623,7 +624,7 @@ fn scan_continues_across_split_and_merge() {
         ["a", "b", "c", "d", "e", "f"]
     );
     insta::assert_snapshot!(log(&cluster), @r"
-    scan of [, c) limit 100 to region 1 on 1: the epoch of the region has changed
+    scan of [, c) limit 100 to region 1 on 1: region epoch does not match
     scan of [, d) limit 100 to region 1 on 1: ok
     scan of [d, e) limit 97 to region 4 on 1: ok
     scan of [e, ) limit 96 to region 3 on 1: ok
@@ -793,7 +794,7 @@ fn random_operations_match_map_model() {
             cluster.faults.clear();
         }
     }
-    assert!(done > 10_000 && failed > 100, "{done} done, {failed} undetermined");
+    assert!(done > 10_000 && failed > 100, "{done} operations succeeded and {failed} were undetermined");
 }
 
 /// Returns the cluster's data, keyed by user key.

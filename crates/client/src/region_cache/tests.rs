@@ -5,7 +5,7 @@ use types::{PeerId, RegionEpoch};
 use super::*;
 
 /// Returns region `id` covering `start..end` at `version`, with peers on stores 1, 2 and 3. A
-/// peer's id is 10 * region id + store id.
+/// peer's ID is 10 * region ID + store ID.
 fn region(id: u64, start: &'static str, end: &'static str, version: u64) -> Region {
     let peer = |store: u64| Peer {
         id: PeerId(id * 10 + store),
@@ -75,7 +75,8 @@ fn locate_before_returns_region_or_query() {
     assert_eq!(find_before(&cache, "b"), "region 1 on s1:1");
     assert_eq!(find_before(&cache, "c"), "region 2 on s1:1");
     assert_eq!(find_before(&cache, "d"), "region 2 on s1:1");
-    // "g" is in an uncached region. The response will show whether it is that region's start key.
+    // "g" is in an uncached region. The scheduler's response will show whether "g" is that region's
+    // start key.
     assert_eq!(find_before(&cache, "g"), "region of g?");
     assert_eq!(find_before(&cache, "m"), "region before m?");
     assert_eq!(find_before(&cache, ""), "region of the end?");
@@ -202,8 +203,8 @@ fn invalidated_entry_is_replaced_or_used_as_fallback() {
     assert_eq!(find(&cache, "z"), "store 1?");
     cache.fall_back(&RouteQuery::Store(StoreId(1)));
     assert_eq!(find(&cache, "z"), "region 2 on s1:1");
-    // An invalidated entry is replaced even by an older epoch from a lagging scheduler. The store
-    // will correct it.
+    // An invalidated entry is replaced even by an older epoch from a lagging scheduler. A region
+    // error from the store corrects the entry later.
     cache.invalidate_region(RegionId(2));
     assert!(cache.insert(region(2, "m", "", 4), Some(StoreId(3))));
     assert_eq!(find(&cache, "z"), "region 2 on s3:1");

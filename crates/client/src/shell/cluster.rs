@@ -1,5 +1,5 @@
-//! Queries and admin operations for scheduler members, stores and regions. They are used by tools
-//! such as `tinykv status`, and not on the request path.
+//! Queries and admin operations for scheduler members, stores and regions. Tools such as
+//! `tinykv status` use these methods. Reads and writes do not.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,7 +23,7 @@ const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct MemberInfo {
     /// The member's name.
     pub name: String,
-    /// The member id.
+    /// The member ID.
     pub id: u64,
     /// The URLs that the member advertises to clients.
     pub client_urls: Vec<String>,
@@ -45,7 +45,7 @@ pub enum StoreState {
 /// The metadata of a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreInfo {
-    /// The store id.
+    /// The store ID.
     pub id: StoreId,
     /// The address that the store advertises to clients, as `host:port`.
     pub address: String,
@@ -55,8 +55,8 @@ pub struct StoreInfo {
     pub version: String,
     /// The store's administrative state.
     pub state: StoreState,
-    /// The time of the last heartbeat by the scheduler's clock, in milliseconds since the Unix
-    /// epoch. 0 if there has been none.
+    /// The time of the last heartbeat according to the scheduler's clock, in milliseconds since the
+    /// Unix epoch. 0 if the store has not sent a heartbeat yet.
     pub last_heartbeat_ms: u64,
     /// The store's labels, by key.
     pub labels: BTreeMap<String, String>,
@@ -106,7 +106,7 @@ pub struct FeatureLevels {
 /// The highest feature level that a store supports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreLevel {
-    /// The store id.
+    /// The store ID.
     pub id: StoreId,
     /// The store's address.
     pub address: String,
@@ -126,7 +126,7 @@ impl Client {
     }
 
     /// Raises the cluster's feature level to `level`, or to the highest level that the scheduler
-    /// supports if `level` is `None`. This cannot be undone.
+    /// supports if `level` is `None`. Raising the level cannot be undone.
     ///
     /// # Errors
     /// Returns the errors of [`Client::feature_levels`], or an error if a store does not support
@@ -157,7 +157,7 @@ impl Client {
             .collect())
     }
 
-    /// Returns the ids of the scheduler members that are still learners. Learners do not vote, so
+    /// Returns the IDs of the scheduler members that are still learners. Learners do not vote, so
     /// they do not add fault tolerance.
     ///
     /// # Errors
@@ -177,8 +177,8 @@ impl Client {
         self.learner_members().await
     }
 
-    /// Permanently removes a scheduler member. If it is the leader, leadership is transferred
-    /// first.
+    /// Permanently removes a scheduler member. If that member is the leader, leadership is
+    /// transferred first.
     ///
     /// # Errors
     /// Returns an error if no member responds, if the member does not exist, or if the remaining
@@ -195,7 +195,7 @@ impl Client {
         retry_member_change(|| self.inner.scheduler.transfer_leader(to.unwrap_or(0))).await
     }
 
-    /// Returns all stores except tombstones, sorted by id.
+    /// Returns all stores except tombstones, sorted by ID.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
@@ -203,8 +203,8 @@ impl Client {
         Ok(self.all_stores().await?.into_iter().map(store).collect())
     }
 
-    /// Returns the binary name and the version or commit that each store reports. A string may be
-    /// empty.
+    /// Returns a string for each store with the name and the version or commit of its binary. The
+    /// string is empty if the store does not report this information.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
@@ -241,12 +241,12 @@ impl Client {
         self.unreachable_stores(stores).await
     }
 
-    /// Health-checks scheduler `members` concurrently, and returns the ids of the unreachable ones
+    /// Health-checks scheduler `members` concurrently, and returns the IDs of the unreachable ones
     /// with the reason for each.
     pub async fn unreachable_members(&self, members: &[MemberInfo]) -> BTreeMap<u64, String> {
         if let [_] = members {
-            // A sole member has just served the member list, so it is reachable regardless of its
-            // advertised address.
+            // The only member has just served the member list, so that member is reachable even if
+            // its advertised address is not.
             return BTreeMap::new();
         }
         let probes = members.iter().map(async |member| {
@@ -262,8 +262,9 @@ impl Client {
         self.unreachable_members(members).await
     }
 
-    /// Returns why `address` is unreachable, or `None` if it responds. This sends a health check,
-    /// because the kernel accepts TCP connections even for a paused process.
+    /// Returns why `address` is unreachable, or `None` if the server responds. Connecting is not
+    /// enough, because the kernel accepts TCP connections even for a paused process. The probe
+    /// therefore also sends a health check.
     async fn probe(&self, address: &str) -> Option<String> {
         let scheduler = &self.inner.scheduler;
         let timeout = scheduler.timeout();
@@ -297,9 +298,11 @@ impl Client {
         })
     }
 
-    /// Requests region splits at `keys`, which are stored keys, and waits briefly for them. Returns
-    /// the percentage of splits that have finished. The others continue in the background, and the
-    /// caller can poll by calling this again.
+    /// Requests region splits at `keys`, and waits briefly for the splits to finish. The keys must
+    /// be region keys (see [`KeyLayout::region_key`]).
+    ///
+    /// Returns the percentage of splits that have finished. The remaining splits continue in the
+    /// background. Call this method again to poll their progress.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.
@@ -341,7 +344,7 @@ impl Client {
     }
 
     /// Returns the region that contains the user key `key` in `layout`, or `None` if the scheduler
-    /// has no such region.
+    /// knows no region for that key.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable or the cluster is not bootstrapped.

@@ -1,14 +1,14 @@
 //! A connection to a store, which sends requests either as unary RPCs or batched on a
 //! `BatchCommands` stream.
 //!
-//! One task owns the stream. Requests that arrive while it is busy are sent together in the next
-//! message, so a thousand concurrent callers cost the store a few messages instead of a thousand
-//! RPCs. The stream is opened for the first command, and reopened for the next command after it
-//! breaks.
+//! One task owns the stream. Requests that arrive while the task is busy are sent together in the
+//! next message, so a thousand concurrent callers cost the store a few messages instead of a
+//! thousand RPCs. The first command opens the stream. If the stream breaks, the next command
+//! reopens it.
 //!
 //! Invariant: every command gets a response or an error status. If the stream breaks, all in-flight
-//! commands get its status. A connect error means that nothing was sent. After any other error the
-//! commands may have been executed.
+//! commands fail with the stream's status. A connect error means that nothing was sent. After any
+//! other error the commands may have been executed.
 
 use std::collections::HashMap;
 
@@ -29,11 +29,12 @@ use types::limits;
 /// The gRPC client for unary RPCs.
 pub(super) type Unary = TikvClient<Channel>;
 
-/// The maximum total size of the commands in one message, unless a single command is larger. Half
-/// of the gRPC message limit is left for framing overhead.
+/// The maximum total size of the commands in one message. A command that exceeds this size is sent
+/// alone. The other half of the gRPC message limit is reserved for framing overhead.
 const MESSAGE_BYTES: usize = limits::MESSAGE_BYTES_MAX / 2;
 
-/// The number of in-flight commands at which to start pruning those whose callers have gone away.
+/// The minimum number of in-flight commands that triggers pruning. Pruning drops the commands whose
+/// callers are no longer waiting.
 const PRUNE_THRESHOLD_MIN: usize = 1024;
 
 /// A request that can be sent either as a unary RPC or in `BatchCommands`.
@@ -48,8 +49,8 @@ pub(super) trait Command: Sized {
     /// Wraps the request as a `BatchCommands` command.
     fn pack(self) -> RequestCmd;
 
-    /// Unwraps a `BatchCommands` response. Returns `None` if it belongs to a different command
-    /// type.
+    /// Unwraps a `BatchCommands` response. Returns `None` if the response belongs to a different
+    /// command type.
     fn unpack(reply: ResponseCmd) -> Option<Self::Response>;
 }
 
@@ -107,8 +108,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Creates a connection over `channel`. If `batch` is set, commands are batched with at most
-    /// that many per message. Must be called on a tokio runtime.
+    /// Creates a connection over `channel`. If `batch` is set, commands are batched, with at most
+    /// `batch` commands per message. This function must be called on a tokio runtime.
     pub(super) fn new(channel: Channel, batch: Option<usize>) -> Connection {
         let stream = batch.map(|batch| CommandStream::new(channel.clone(), batch.max(1)));
         Connection { channel, stream }
@@ -125,7 +126,7 @@ impl Connection {
         TikvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// Sends a request on the batch stream if there is one, and as a unary RPC otherwise.
+    /// Sends a request on the batch stream, or as a unary RPC if batching is disabled.
     pub(super) async fn send<C: Command>(&self, request: C) -> Result<C::Response, Status> {
         let Some(stream) = &self.stream else { return request.call(&mut self.unary()).await };
         let reply = stream.send(request.pack()).await?;
@@ -191,8 +192,8 @@ async fn exchange(
 ) -> Status {
     let closed = || Status::unavailable("store closed the stream");
     let (outgoing, messages) = mpsc::channel(1);
-    // Some servers send the response headers only with their first response, so queue a message
-    // before opening the stream.
+    // Some servers send the response headers only with their first response. Queue a message before
+    // opening the stream, or the call below would wait for the headers forever.
     if outgoing.try_send(in_flight.message(waiting, batch)).is_err() {
         return closed();
     }
@@ -226,8 +227,8 @@ async fn exchange(
 struct InFlight {
     last_id: u64,
     responders: HashMap<u64, oneshot::Sender<CommandResult>>,
-    /// The number of in-flight commands at which abandoned ones are next pruned. Abandoned commands
-    /// accumulate only if the store fails to respond to them.
+    /// The number of in-flight commands that triggers the next pruning of abandoned commands.
+    /// Abandoned commands accumulate only if the store fails to respond to them.
     prune_threshold: usize,
 }
 

@@ -31,8 +31,8 @@ pub(super) struct Connections {
 struct Pool {
     connections: Vec<Connection>,
     next: AtomicUsize,
-    /// A batching connection for background commands, which no caller waits for. `None` if all
-    /// connections already batch.
+    /// A batching connection for background commands, such as commits of secondary keys. `None` if
+    /// the regular connections already use batching.
     background: Option<Connection>,
 }
 

@@ -1,7 +1,7 @@
 //! Address parsing, connection setup and short descriptions of transport errors.
 //!
-//! A failed write was definitely not executed only if its request was never sent. `failure`
-//! therefore checks for a connect error, which is the only error that proves this.
+//! The client can be sure that a failed write was not executed only if the request was never sent.
+//! A connect error is the only transport error that proves this, so `failure` checks for one.
 
 use std::{error::Error as StdError, io, sync::Arc, time::Duration};
 
@@ -22,8 +22,9 @@ use types::{
 use super::liveness::{Liveness, enable_keepalive};
 use crate::{Error, Result, request::Failure};
 
-/// The keepalive ping interval and timeout for idle connections. A server that disappears without
-/// closing the connection, for example on power loss, is detected after the sum of the two.
+/// The keepalive ping interval and timeout for idle connections. If a server disappears without
+/// closing the connection, for example on power loss, the client detects the failure after
+/// `PING_INTERVAL + PING_TIMEOUT`.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -93,7 +94,8 @@ pub struct Dialer {
     host_port: String,
     security: Security,
     connect_timeout: Duration,
-    /// Set for stores, so that connecting fails fast and the client can try another peer.
+    /// The store's failure detector, or `None` if the server is not a store. The detector makes
+    /// connection attempts fail fast, so that the client can try another peer.
     liveness: Option<Arc<Liveness>>,
 }
 
@@ -102,12 +104,12 @@ pub struct Dialer {
 pub type Way = Dialer;
 
 impl Dialer {
-    /// Creates a dialer for `address` with the given connect timeout. It uses TLS if `security` has
-    /// certificates.
+    /// Creates a dialer for `address` with the given connect timeout. The dialer uses TLS if
+    /// `security` has certificates.
     ///
     /// # Errors
-    /// Returns an error if the address is invalid, or if it requires TLS and `security` has no
-    /// certificates.
+    /// Returns an error if the address is invalid, or if the address requires TLS and `security`
+    /// has no certificates.
     pub fn to(address: &str, connect_timeout: Duration, security: &Security) -> Result<Dialer> {
         let host_port = host_port_for(address, security)?.to_owned();
         let mut endpoint = settings(address, &host_port)?;
@@ -125,8 +127,8 @@ impl Dialer {
         })
     }
 
-    /// Creates a dialer for a client's connections to a store. It fails fast if the store is
-    /// unresponsive, so that the client can try another peer.
+    /// Creates a dialer for a client's connections to a store. Connecting fails fast if the store
+    /// is unresponsive, so that the client can try another peer.
     ///
     /// # Errors
     /// Returns the same errors as [`Dialer::to`].
@@ -141,7 +143,8 @@ impl Dialer {
         })
     }
 
-    /// Returns the dialer with its endpoint settings, such as HTTP/2 options, modified by `change`.
+    /// Applies `change` to the endpoint settings, such as HTTP/2 options, and returns the modified
+    /// dialer.
     pub fn with(self, change: impl FnOnce(Endpoint) -> Endpoint) -> Dialer {
         Dialer { endpoint: change(self.endpoint), ..self }
     }
@@ -169,8 +172,8 @@ impl Dialer {
         self.security.has_tls() || self.liveness.is_some()
     }
 
-    /// Returns a connector that enforces the connect timeout itself. Tonic's timeout error would
-    /// not show that the request was never sent.
+    /// Returns a connector that enforces the connect timeout itself. With tonic's own timeout
+    /// error, the caller could not tell that the request was never sent.
     fn connector(
         &self,
     ) -> impl Service<Uri, Response = TokioIo<Stream>, Error = io::Error, Future: Send>
@@ -203,8 +206,8 @@ impl Dialer {
     }
 }
 
-/// Opens a plaintext TCP connection as tonic does. If the host has several IP addresses, the first
-/// one that accepts is used.
+/// Opens a plaintext TCP connection as tonic does. If the host has several IP addresses, uses the
+/// first address that accepts the connection.
 async fn dial_plain(uri: Uri, connect_timeout: Duration) -> io::Result<Stream> {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
@@ -230,11 +233,11 @@ pub(super) fn is_transport(status: &Status) -> bool {
     StdError::source(status).is_some()
 }
 
-/// Sends a health check to test whether the server responds at all. Returns the server's error
-/// status, if it sent one.
+/// Sends a health check to test whether the server responds at all. Returns the error status from
+/// the server, or `None` if the check succeeded.
 ///
 /// # Errors
-/// Returns the reason if there is no response within the timeout.
+/// Returns the reason if the connection fails or there is no response within `time_limit`.
 pub(super) async fn health_check(
     channel: Channel,
     time_limit: Duration,

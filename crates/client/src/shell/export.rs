@@ -31,12 +31,13 @@ pub struct RawExport {
 /// The transactional keys that were written in part of a key range during a time interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WrittenKeys {
-    /// The part of the requested range that this result covers. It starts at the requested start
-    /// key, and ends within that key's region or at its end.
+    /// The part of the requested range that this result covers. The part starts at the requested
+    /// start key, and does not extend past the region that contains that key.
     pub range: KeyRange,
     /// The keys that may have been created, updated or deleted, in ascending order.
     pub keys: Vec<Bytes>,
-    /// The number of other keys in `range` that exist at `until` and are unchanged since `since`.
+    /// The number of unchanged keys in `range`: keys that exist at `until` and were not written
+    /// after `since`. See [`Client::written_keys`].
     pub others: u64,
 }
 
@@ -48,9 +49,9 @@ pub type Written = WrittenKeys;
 struct RegionPart {
     target: Target,
     channel: Channel,
-    /// The partial range in request keys.
+    /// The part of the range within the region, in request keys.
     request_range: KeyRange,
-    /// The partial range in user keys.
+    /// The part of the range within the region, in user keys.
     range: KeyRange,
 }
 
@@ -65,8 +66,8 @@ impl Client {
     /// export reads all column families from one snapshot.
     ///
     /// # Errors
-    /// Returns an error if the store does not respond, or [`Code::Unsupported`] if it is too old to
-    /// support exports. The request is not retried.
+    /// Returns an error if the store does not respond, or [`Code::Unsupported`] if the store is too
+    /// old to support exports. The request is not retried.
     pub async fn export_raw(&self, range: KeyRange) -> Result<RawExport> {
         let layout = self.layout();
         let RegionPart { target, channel, request_range, range } =
@@ -129,7 +130,7 @@ impl Client {
         self.written_keys(range, since, until).await
     }
 
-    /// Locates the region of `range.start`, and restricts `range` to it.
+    /// Locates the region that contains `range.start`, and restricts `range` to that region.
     async fn first_part(&self, layout: KeyLayout, range: KeyRange) -> Result<RegionPart> {
         let request_range = layout.request_range(range.clone());
         let location = self.locate(layout, &request_range.start).await?;
@@ -204,8 +205,8 @@ fn unreachable(target: &Target, reason: String) -> Error {
 }
 
 impl RawExport {
-    /// Returns the range that this export covers, which is the requested range cut off at the end
-    /// of the region.
+    /// Returns the range that this export covers: the requested range, truncated at the end of the
+    /// region.
     pub fn range(&self) -> &KeyRange {
         &self.range
     }

@@ -1,11 +1,12 @@
 //! Failover between scheduler members for one request.
 //!
-//! Followers forward requests to the leader. If the leader fails without closing its connections, a
-//! request first waits for [`MEMBER_TIMEOUT`], and forwarding keeps failing until a new leader is
-//! elected. After such a timeout, attempts therefore use a shorter timeout, and all members are
-//! polled for the new leader between attempts.
+//! Followers forward requests to the leader. If the leader fails without closing its connections,
+//! the first attempt times out after [`MEMBER_TIMEOUT`]. Attempts on other members also fail until
+//! a new leader is elected. After the first timeout, attempts therefore use a shorter timeout, and
+//! the client polls all members for the new leader between attempts.
 //!
-//! The members are retried until an election should have completed ([`LEADERLESS_MAX`]).
+//! The client keeps retrying for [`LEADERLESS_MAX`], which is long enough for an election to
+//! complete.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -21,8 +22,8 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for one attempt during a leader election.
 const ELECTION_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How long `ELECTION_ATTEMPT_TIMEOUT` applies. If no member has responded by then, the network may
-/// just be slow.
+/// How long to use `ELECTION_ATTEMPT_TIMEOUT`. If no member has responded within this period, the
+/// network may just be slow, so later attempts use the normal timeout again.
 const ELECTION_MAX: Duration = Duration::from_secs(3);
 
 /// How long to keep retrying while a multi-member scheduler has no leader. An election usually
@@ -40,7 +41,8 @@ pub(super) struct Failover<'a> {
     remaining: Option<VecDeque<String>>,
     /// Whether an election may be in progress.
     is_leaderless: bool,
-    /// The address that was tried in this round because other members reported it as the leader.
+    /// The leader's address as reported by other members, if that address has been tried in this
+    /// round.
     leader: Option<String>,
     /// The failures in this round.
     failures: Vec<EndpointFailure>,
@@ -115,11 +117,12 @@ impl<'a> Failover<'a> {
     }
 
     /// Handles a rejection from the server at `endpoint`. Failover continues if the server belongs
-    /// to another cluster, which may have taken over a member's old address.
+    /// to another cluster, because that cluster may have taken over a member's old address.
     ///
     /// # Errors
-    /// Returns `error` if no other member would respond differently, or if all configured endpoints
-    /// belong to another cluster.
+    /// Returns `error` if it is not a cluster ID mismatch, because every member would reject the
+    /// request in the same way. Also returns `error` if all configured endpoints belong to another
+    /// cluster.
     pub(super) fn on_rejected(&mut self, endpoint: String, error: Error) -> Result<()> {
         if error.code() != Code::ClusterMismatch {
             return Err(error);
@@ -134,8 +137,8 @@ impl<'a> Failover<'a> {
 
     /// Records that an attempt timed out.
     pub(super) fn on_timeout(&mut self, endpoint: String, attempt_timeout: Duration) {
-        // A short timeout during an election does not mark the member unresponsive, because it may
-        // be waiting for a leader too.
+        // Do not mark a member unresponsive after one of the short timeouts used during an
+        // election. The member may be healthy and waiting for a leader too.
         if ELECTION_ATTEMPT_TIMEOUT < attempt_timeout {
             self.scheduler.record_timeout(&endpoint);
         }

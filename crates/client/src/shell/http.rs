@@ -1,6 +1,7 @@
 //! A minimal HTTP client for the cluster's HTTP APIs, such as metrics, the PD API and compaction.
 //!
-//! It sends one HTTP/1.0 request per connection, which is enough for a few small responses.
+//! The client opens a new connection for each HTTP/1.0 request. This is sufficient because requests
+//! are rare and responses are small.
 
 use std::{io, time::Duration};
 

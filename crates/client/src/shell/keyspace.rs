@@ -17,8 +17,8 @@ use crate::{
     keyspace::{DEFAULT_NAME, api_version},
 };
 
-/// The number of keyspaces to list per request. Even with the largest settings, a page stays below
-/// the gRPC message limit.
+/// The number of keyspaces to list per request. Even if every keyspace has the maximum amount of
+/// settings, a page stays below the gRPC message limit.
 const PAGE: u32 = 256;
 
 /// The keys that a client addresses.
@@ -45,8 +45,8 @@ impl Scope {
         match (self, kind) {
             (Scope::V1, KeyMode::Raw) => KeyLayout::RawV1,
             (Scope::Keyspace(id), kind) => KeyLayout::in_keyspace(kind, id),
-            // Full keys are sent unchanged and have encoded region boundaries, which matches the v1
-            // transactional layout.
+            // Full keys are sent unchanged, and their region boundaries are memcomparable-encoded.
+            // The v1 transactional layout behaves in exactly this way.
             (Scope::V1, KeyMode::Txn) | (Scope::FullKeys, _) => KeyLayout::TxnV1,
         }
     }
@@ -65,8 +65,8 @@ impl Client {
         self.scope.or_else(|| self.inner.scheduler.api_mode().map(Scope::of)).unwrap_or(Scope::V1)
     }
 
-    /// Waits until the first store has chosen the API mode, if it has not done so yet. Returns the
-    /// remainder of `timeout`.
+    /// Waits until the cluster's API mode is known. The first store that joins sets the mode.
+    /// Returns the remainder of `timeout`.
     pub(super) async fn wait_for_scope(&self, timeout: Duration) -> Result<Duration> {
         let scheduler = &self.inner.scheduler;
         match self.scope.is_some() || scheduler.api_mode().is_some() {
@@ -75,8 +75,8 @@ impl Client {
         }
     }
 
-    /// Returns a client for the keyspace `name`. It shares connections and the region cache with
-    /// this client.
+    /// Returns a client for the keyspace `name`. The new client shares connections and the region
+    /// cache with this client.
     ///
     /// # Errors
     /// Returns an error if the cluster's API mode is not v2, or if the keyspace does not exist or
@@ -107,14 +107,14 @@ impl Client {
     ///
     /// In API mode v2, each request must stay within one of the
     /// [`data_ranges`](crate::keyspace::data_ranges). In the other modes keys have no prefix, so
-    /// this returns a plain clone.
+    /// the returned client behaves like this client.
     #[must_use]
     pub fn with_full_keys(&self) -> Client {
         let scope = if self.scope() == Scope::V1 { Scope::V1 } else { Scope::FullKeys };
         Client { scope: Some(scope), ..self.clone() }
     }
 
-    /// Returns all keyspaces, including `DEFAULT`, sorted by id.
+    /// Returns all keyspaces, including `DEFAULT`, sorted by ID.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable.
@@ -151,18 +151,19 @@ impl Client {
         }
     }
 
-    /// Registers a keyspace with the given id, name, settings and state. Requires the `admin` role
+    /// Registers a keyspace with the given ID, name, settings and state. Requires the `admin` role
     /// if authorization is enabled.
     ///
     /// # Errors
-    /// Returns an error if the scheduler is unreachable, or if the name or id is invalid or belongs
+    /// Returns an error if the scheduler is unreachable, or if the name or ID is invalid or belongs
     /// to another keyspace.
     pub async fn create_keyspace(&self, keyspace: &Keyspace) -> Result<()> {
         let Keyspace { id, name, state, config } = keyspace;
         // PD has no RPC for creating a keyspace, so use its HTTP API.
         let body = json!({ "id": id, "name": name, "config": config }).to_string();
         let response = self.post("/pd/api/v2/keyspaces/id", &body).await?;
-        // An earlier attempt may have created the keyspace and lost its response.
+        // An earlier attempt may have created the keyspace even though its response was lost. If
+        // the request fails, check whether the same keyspace already exists.
         let is_same = |found: &Keyspace| (found.id, &found.name) == (*id, name);
         let mut reached = KeyspaceState::Enabled;
         if !response.is_success() {
@@ -187,8 +188,8 @@ impl Client {
         Ok(())
     }
 
-    /// Posts to the first scheduler member that responds. Followers forward the request to the
-    /// leader.
+    /// Sends an HTTP POST request to the first scheduler member that responds. Followers forward
+    /// the request to the leader.
     async fn post(&self, path: &str, body: &str) -> Result<http::Response> {
         let (scheduler, request) = (&self.inner.scheduler, format!("POST {path}"));
         let (security, timeout) = (scheduler.security(), self.inner.call.timeout);

@@ -1,14 +1,14 @@
 //! Fast failure detection for stores that stop responding, for example after a power loss or a
 //! network partition.
 //!
-//! A connection attempt to such a store is not refused, so it blocks until the connect timeout,
-//! although the caller could try another peer. Callers therefore wait only as long as a healthy
-//! store needs to accept. The attempt continues in the background, and other callers fail
-//! immediately until it finishes.
+//! An unresponsive host does not refuse connections, so a connection attempt blocks until the
+//! connect timeout. During that time the caller could be trying another peer. Callers therefore
+//! wait only as long as a healthy store needs to accept a connection. The attempt then continues in
+//! the background, and other callers fail immediately until the attempt finishes.
 //!
-//! Established connections rely on TCP keepalive and the TCP user timeout. The kernel acknowledges
-//! packets however busy either process is, whereas a busy client could mistake a delayed
-//! application-level ping for a dead store.
+//! Established connections rely on TCP keepalive and the TCP user timeout, because the kernel
+//! acknowledges packets even when the client or the store is busy. With application-level pings, a
+//! busy client could mistake a delayed response for a dead store.
 
 use std::{
     io,
@@ -72,8 +72,8 @@ impl Liveness {
     /// background for up to `connect_timeout`.
     ///
     /// # Errors
-    /// Returns `TimedOut` if the wait limit expires or an earlier attempt is still pending.
-    /// Otherwise returns the attempt's own error.
+    /// Returns `TimedOut` if the wait limit expires or an earlier attempt is still pending. Returns
+    /// the connection error if the attempt fails within the wait limit.
     pub(super) async fn dial<T: Send + 'static>(
         self: Arc<Self>,
         connect_timeout: Duration,
@@ -95,8 +95,9 @@ impl Liveness {
         Err(timed_out())
     }
 
-    /// Updates the wait limit after a connection attempt. A success sets it to twice the time
-    /// taken, to allow for distant stores.
+    /// Updates the wait limit after a connection attempt. After a success, the limit is twice the
+    /// time that the attempt took, to allow for distant stores. The limit is never less than
+    /// `min_wait`.
     fn record_attempt(&self, is_connected: bool, started: Instant) {
         let wait_limit = if is_connected { started.elapsed() * 2 } else { Duration::ZERO };
         *self.wait_limit() = Some(wait_limit.max(self.min_wait));

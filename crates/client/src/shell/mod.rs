@@ -90,13 +90,14 @@ pub struct Options {
     /// spread the load over more of the store's CPU cores.
     pub connections_per_store: usize,
     /// The maximum number of requests per `BatchCommands` message. Batching makes concurrent
-    /// requests much cheaper for the store, but does not help sequential ones. With `None`, each
-    /// request is a unary RPC, except for background requests that no caller waits for.
+    /// requests much cheaper for the store, but does not help sequential requests. With `None`,
+    /// each request is sent as a unary RPC. Background requests, such as commits of secondary keys,
+    /// are batched even with `None`.
     pub batch: Option<usize>,
     /// The timeout for establishing a connection, and for one request to a scheduler member.
     pub connect_timeout: Duration,
-    /// The cluster's API mode. With `None`, the client queries the scheduler. A scheduler that
-    /// cannot report the mode, such as PD, is assumed to use v1.
+    /// The cluster's API mode. With `None`, the client queries the scheduler. If the scheduler
+    /// cannot report the mode, as is the case for PD, the client assumes v1.
     pub api_mode: Option<ApiMode>,
     /// The seed for backoff jitter. With `None`, a random seed is used, so that clients do not
     /// retry in lockstep.
@@ -121,8 +122,8 @@ impl Default for Options {
 pub struct ClusterState {
     /// The API mode, which determines the requests that the cluster accepts.
     pub api_mode: ApiMode,
-    /// Whether a cluster in API mode v1 holds raw or transactional data. `None` if this is not
-    /// decided yet or unknown.
+    /// Whether a cluster in API mode v1 holds raw or transactional data. `None` if the key mode is
+    /// unknown or has not been set yet.
     pub key_mode: Option<KeyMode>,
 }
 
@@ -130,8 +131,8 @@ pub struct ClusterState {
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
-    /// The keys that this client addresses. `None` if the API mode was still undecided when the
-    /// client connected, in which case the mode's default scope applies.
+    /// The keys that this client addresses. `None` if the cluster's API mode was not set yet when
+    /// the client connected. The default scope of the API mode then applies.
     scope: Option<Scope>,
 }
 
@@ -151,8 +152,8 @@ struct Inner {
 
 impl Client {
     /// Connects to a cluster. `endpoints` are scheduler addresses, as `host:port` or URLs, and at
-    /// least one must respond. Store connections are opened on demand. Must be called on a tokio
-    /// runtime.
+    /// least one must respond. Store connections are opened on demand. This function must be called
+    /// on a tokio runtime.
     ///
     /// # Errors
     /// Returns [`Error::SchedulerUnreachable`] if no endpoint responds. Each endpoint is tried
@@ -201,7 +202,7 @@ impl Client {
         Ok(Client { inner: Arc::new(inner), scope: api_mode.map(Scope::of) })
     }
 
-    /// Returns the cluster id.
+    /// Returns the cluster ID.
     pub fn cluster_id(&self) -> ClusterId {
         self.inner.scheduler.cluster_id()
     }
@@ -211,9 +212,11 @@ impl Client {
         self.inner.scheduler.security()
     }
 
-    /// Returns the layout of raw keys. If the client connected before the first store chose the API
-    /// mode, this is the v1 layout until an operation or [`cluster_state`](Client::cluster_state)
-    /// has fetched the mode.
+    /// Returns the layout of raw keys.
+    ///
+    /// The first store that joins a cluster sets the API mode. A client that connected before then
+    /// returns the v1 layout until an operation or [`cluster_state`](Client::cluster_state) has
+    /// fetched the mode.
     pub fn layout(&self) -> KeyLayout {
         self.scope().layout(KeyMode::Raw)
     }
@@ -233,8 +236,8 @@ impl Client {
         TxnClient::new(self.clone(), self.inner.call)
     }
 
-    /// Fetches a timestamp from the TSO. It is greater than every timestamp issued to any client
-    /// before this call.
+    /// Fetches a timestamp from the timestamp oracle (TSO). The result is greater than every
+    /// timestamp issued to any client before this call.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable.
@@ -242,8 +245,8 @@ impl Client {
         self.inner.timestamps.get().await
     }
 
-    /// Fetches the cluster's current API mode and key mode. PD lacks this RPC and is assumed to use
-    /// v1.
+    /// Fetches the cluster's current API mode and key mode. PD does not support this RPC, so a
+    /// cluster that uses PD is assumed to be in mode v1.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable.
@@ -275,8 +278,8 @@ impl Client {
                 let mut routes = inner.routes();
                 call.step(inner.epoch.elapsed(), input, &mut routes, &mut outputs);
             }
-            // Most operations have one request in flight at a time, so avoid the overhead of
-            // `FuturesUnordered` for them.
+            // Most operations have one request in flight at a time. Await that request directly, to
+            // avoid the overhead of `FuturesUnordered`.
             input = match outputs.pop() {
                 Some(Output::Done(result)) => return result,
                 Some(output) if outputs.is_empty() && in_flight.is_empty() => {

@@ -12,10 +12,13 @@ use crate::{
 
 /// A client for raw key-value operations on one column family. Clones are cheap.
 ///
+/// An empty value is valid, and is distinct from a missing key.
+///
+/// # Errors
 /// Operations are retried until their timeout expires. A write that fails with
-/// [`Error::Undetermined`] may have taken effect, or may still do so. After any other error the
-/// write has not taken effect, except that a batch or range operation may be partially applied. An
-/// empty value is valid, and is distinct from a missing key.
+/// [`Error::Undetermined`] may have taken effect, or may take effect later. After any other error,
+/// a single-key write has not taken effect, but a batch or range operation may be partially
+/// applied.
 #[derive(Clone, Debug)]
 pub struct RawClient {
     client: Client,
@@ -71,7 +74,8 @@ impl RawClient {
         }
     }
 
-    /// Returns the pairs for those `keys` that exist, in the order of `keys`.
+    /// Reads `keys` and returns their pairs, in the order of `keys`. Keys that do not exist are
+    /// omitted.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -152,7 +156,7 @@ impl RawClient {
         self.run_write(Request::Delete { cf: self.cf, key: key.into() }).await
     }
 
-    /// Deletes `keys`, ignoring those that do not exist.
+    /// Deletes `keys`. Keys that do not exist are ignored.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -164,8 +168,8 @@ impl RawClient {
         self.run_write(Request::BatchDelete { cf: self.cf, keys }).await
     }
 
-    /// Deletes all keys in `range`. This is not atomic, because regions are processed one at a
-    /// time.
+    /// Deletes all keys in `range`. The deletion is not atomic, because regions are processed one
+    /// at a time.
     ///
     /// # Errors
     /// See [`RawClient`].
@@ -202,7 +206,9 @@ impl RawClient {
 
     /// Atomically sets `key` to `new` if its current value is `expected`. If `expected` is `None`,
     /// the key must not exist. If `new` is `None`, the key is deleted. Returns whether the swap
-    /// happened, and the previous value. The operation is linearizable with all writes of a value,
+    /// happened, and the previous value.
+    ///
+    /// The operation is linearizable with respect to every other write that sets the key's value,
     /// including plain puts.
     ///
     /// # Errors
@@ -246,8 +252,8 @@ impl RawClient {
     }
 }
 
-/// Returns the error for a response that does not match its request type, which would be a bug in
-/// `raw::Merge`.
+/// Returns the error for a response that does not match its request type. A mismatch indicates a
+/// bug in `raw::Merge`.
 fn unexpected_response(response: &Response) -> Error {
     Error::BadAnswer { who: "this client".to_owned(), what: format!("{response:?}") }
 }

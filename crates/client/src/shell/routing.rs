@@ -1,5 +1,5 @@
 //! Access to the region cache for callers that send their own requests, such as the load generator.
-//! They look up routes here and report failures back, which keeps the cache current.
+//! These callers look up routes here, and report failures so that the cache stays up to date.
 
 use proto::errorpb;
 use tokio::time::{Instant, sleep};
@@ -57,7 +57,8 @@ impl Client {
     /// backoff reason. The caller should back off, call [`Client::locate`] again, and retry.
     ///
     /// # Errors
-    /// Returns the error if a retry cannot succeed or could execute the request twice.
+    /// Returns `error`, converted to an [`Error`], if a retry cannot succeed or could execute the
+    /// request twice.
     pub fn on_region_error(&self, target: &Target, error: errorpb::Error) -> Result<BackoffReason> {
         match wire::region_error(error, &target.context) {
             StoreError::Region(error) => {

@@ -1,14 +1,15 @@
-//! The scheduler (PD) client, with failover between scheduler members. Stores use it too.
+//! The scheduler (PD) client, with failover between scheduler members. Stores use this client too.
 //!
-//! A request goes to the member that responded last, which is the leader in a stable cluster. If
-//! that member times out or is unavailable, the request moves on to the others (see `failover.rs`).
-//! If all fail, the error lists the reason for each address.
+//! A request goes to the member that responded most recently. In a stable cluster, that member is
+//! the leader. If the member times out or is unavailable, the request fails over to the other
+//! members (see `failover.rs`). If all members fail, the error lists the reason for each address.
 //!
-//! The member list is refreshed after each failover. It is also refreshed periodically, because new
-//! members may have joined and the current member may fail next.
+//! The member list is refreshed after each failover. The list is also refreshed periodically, so
+//! that the client learns about new members before the current member fails.
 //!
-//! Invariant: every request carries the id of the cluster that responded first. A different cluster
-//! at the same address rejects the request, which then moves on to the next member.
+//! Invariant: every request carries the ID of the cluster that responded first. If a different
+//! cluster now runs at a member's address, that cluster rejects the request, and the client tries
+//! the next member.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -49,8 +50,8 @@ use crate::{
     request::{Route, RouteQuery},
 };
 
-/// The timeout for a quick `GetMembers` request. It is short because another member may know the
-/// leader.
+/// The timeout for a `GetMembers` request that probes for the leader or refreshes the member list.
+/// The timeout is short because another member may know the leader.
 const LEADER_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How long the cached member list is used before it is refreshed.
@@ -62,9 +63,9 @@ const API_MODE_POLL: Duration = Duration::from_millis(100);
 /// A client for one cluster's scheduler, with failover between its members.
 #[derive(Debug)]
 pub struct Scheduler {
-    /// The cluster id, taken from the first response unless it was set explicitly.
+    /// The cluster ID, taken from the first response unless it was set explicitly.
     cluster_id: OnceCell<ClusterId>,
-    /// Set once the scheduler has reported an API mode that can no longer change.
+    /// The cluster's API mode, cached once the scheduler reports that the mode is final.
     api_mode: OnceLock<ApiMode>,
     /// The timeout for one request to one member.
     timeout: Duration,
@@ -112,8 +113,8 @@ impl Members {
         order
     }
 
-    /// Records a response from `address` at `now`. If the member list should be refreshed, returns
-    /// the timeout for that request.
+    /// Records a response from `address` at `now`. If the member list needs a refresh, returns the
+    /// timeout for the `GetMembers` request.
     fn record_response(&mut self, address: &str, now: Instant) -> Option<Duration> {
         self.unresponsive.remove(address);
         let is_known = self.preferred.as_deref() == Some(address);
@@ -166,15 +167,16 @@ impl Members {
     }
 }
 
-/// An in-flight scheduler request. It is boxed so that calling crates do not compile it again.
+/// An in-flight scheduler request. The future is boxed so that it is compiled once here, instead of
+/// in every calling crate.
 type RpcFuture<'a, T> = BoxFuture<'a, Result<T>>;
 
-/// Creates an endless stream of region heartbeats. It is called once for each member that is tried,
-/// because a stream cannot be sent twice.
+/// A function that creates an endless stream of region heartbeats. The function is called once for
+/// each member that is tried, because each attempt consumes its stream.
 pub type Reports = Arc<dyn Fn() -> BoxStream<'static, pdpb::RegionHeartbeatRequest> + Send + Sync>;
 
-/// Adds the request header to each region heartbeat. This is a named type because the compiler
-/// loses the `'static` bound of a boxed stream that is held in a future.
+/// Adds the request header to each region heartbeat. A closure would not compile here, because the
+/// compiler loses the `'static` bound of a boxed stream that is held in a future.
 struct WithHeader {
     header: Option<pdpb::RequestHeader>,
     reports: BoxStream<'static, pdpb::RegionHeartbeatRequest>,
@@ -190,8 +192,8 @@ impl Stream for WithHeader {
     }
 }
 
-/// Defines methods for PD RPCs. Each fills in the request header, and converts an error in the
-/// response header to `Err`.
+/// Defines methods for PD RPCs. Each method fills in the request header, and converts an error in
+/// the response header to `Err`.
 macro_rules! calls {
     ($($call:ident($request:ident) -> $response:ident: $doc:literal;)*) => {
         impl Scheduler {$(
@@ -219,7 +221,7 @@ calls! {
     get_members(GetMembersRequest) -> GetMembersResponse: "Returns the scheduler members and their leader.";
     is_bootstrapped(IsBootstrappedRequest) -> IsBootstrappedResponse: "Returns whether the cluster has been bootstrapped.";
     bootstrap(BootstrapRequest) -> BootstrapResponse: "Bootstraps a new cluster with its first store.";
-    alloc_id(AllocIdRequest) -> AllocIdResponse: "Allocates cluster-wide unique ids.";
+    alloc_id(AllocIdRequest) -> AllocIdResponse: "Allocates cluster-wide unique IDs.";
     put_store(PutStoreRequest) -> PutStoreResponse: "Registers a store or updates its metadata, such as its address.";
     get_store(GetStoreRequest) -> GetStoreResponse: "Returns a store's metadata and latest statistics.";
     get_all_stores(GetAllStoresRequest) -> GetAllStoresResponse: "Returns all stores.";
@@ -227,10 +229,10 @@ calls! {
     report_min_resolved_ts(ReportMinResolvedTsRequest) -> ReportMinResolvedTsResponse: "Reports a store's minimum resolved timestamp.";
     get_region(GetRegionRequest) -> GetRegionResponse: "Returns the region that contains a key.";
     get_prev_region(GetRegionRequest) -> GetRegionResponse: "Returns the region before the one that contains a key.";
-    get_region_by_id(GetRegionByIdRequest) -> GetRegionResponse: "Returns the region with the given id.";
+    get_region_by_id(GetRegionByIdRequest) -> GetRegionResponse: "Returns the region with the given ID.";
     scan_regions(ScanRegionsRequest) -> ScanRegionsResponse: "Returns the regions in a range, in key order.";
     split_regions(SplitRegionsRequest) -> SplitRegionsResponse: "Splits regions at the given keys.";
-    ask_batch_split(AskBatchSplitRequest) -> AskBatchSplitResponse: "Allocates region and peer ids for a split.";
+    ask_batch_split(AskBatchSplitRequest) -> AskBatchSplitResponse: "Allocates region and peer IDs for a split.";
     report_batch_split(ReportBatchSplitRequest) -> ReportBatchSplitResponse: "Reports the regions that resulted from a split.";
     get_cluster_config(GetClusterConfigRequest) -> GetClusterConfigResponse: "Returns the cluster configuration.";
     get_min_ts(GetMinTsRequest) -> GetMinTsResponse: "Returns a timestamp greater than all issued timestamps.";
@@ -239,8 +241,8 @@ calls! {
     update_service_gc_safe_point(UpdateServiceGcSafePointRequest) -> UpdateServiceGcSafePointResponse: "Sets a service safe point, which holds back GC.";
 }
 
-/// Defines methods for tinykv's own scheduler RPCs. Each fills in the cluster id. A scheduler that
-/// lacks the RPC returns [`Code::Unsupported`].
+/// Defines methods for tinykv's own scheduler RPCs. Each method fills in the cluster ID. A
+/// scheduler that lacks the RPC returns [`Code::Unsupported`].
 macro_rules! own_calls {
     ($($call:ident($request:ident) -> $response:ident: $doc:literal;)*) => {
         impl Scheduler {$(
@@ -260,7 +262,7 @@ macro_rules! own_calls {
 }
 
 own_calls! {
-    choose_api_mode(ChooseApiModeRequest) -> ChooseApiModeResponse: "Sets the API mode of an empty cluster that has none yet.";
+    choose_api_mode(ChooseApiModeRequest) -> ChooseApiModeResponse: "Sets the API mode of an empty cluster, unless the mode is already set.";
     join(JoinRequest) -> JoinResponse: "Registers a store with the cluster.";
     stay(StayRequest) -> StayResponse: "Renews the registration of a store that has already joined.";
     get_feature_levels(GetFeatureLevelsRequest) -> FeatureLevels: "Returns the cluster's feature level and the levels that stores support.";
@@ -305,13 +307,14 @@ impl Scheduler {
         Ok(Scheduler { cluster_id, api_mode, timeout, security, members })
     }
 
-    /// Limits this client to the cluster `id`, instead of the cluster that responds first.
+    /// Pins this client to the cluster with the given ID. By default, the client adopts the ID of
+    /// the first cluster that responds.
     #[must_use]
     pub fn of_cluster(self, id: ClusterId) -> Scheduler {
         Scheduler { cluster_id: OnceCell::from(id), ..self }
     }
 
-    /// Returns the cluster id, or 0 if it is not known yet.
+    /// Returns the cluster ID, or 0 if it is not known yet.
     pub fn cluster_id(&self) -> ClusterId {
         self.cluster_id.get().copied().unwrap_or_default()
     }
@@ -326,7 +329,7 @@ impl Scheduler {
         &self.security
     }
 
-    /// Returns a request header with the cluster id.
+    /// Returns a request header with the cluster ID.
     pub(super) fn header(&self) -> Option<pdpb::RequestHeader> {
         let cluster_id = self.cluster_id().0;
         Some(pdpb::RequestHeader { cluster_id, ..pdpb::RequestHeader::default() })
@@ -351,12 +354,12 @@ impl Scheduler {
         self.members().channel(address, self.timeout, &self.security)
     }
 
-    /// Fetches the cluster id unless it is already known. Concurrent callers share one request.
+    /// Fetches the cluster ID unless it is already known. Concurrent callers share one request.
     pub(super) async fn ensure_cluster_id(&self) -> Result<()> {
         self.cluster_id.get_or_try_init(|| self.fetch_cluster_id()).await.map(drop)
     }
 
-    /// Sends `GetMembers` to all addresses concurrently, and returns the cluster id from the first
+    /// Sends `GetMembers` to all addresses concurrently, and returns the cluster ID from the first
     /// successful response.
     async fn fetch_cluster_id(&self) -> Result<ClusterId> {
         let mut requests = FuturesUnordered::new();
@@ -382,8 +385,8 @@ impl Scheduler {
         Err(Error::SchedulerUnreachable { failures })
     }
 
-    /// Records a response from `address`. Refreshes the member list if a different member responded
-    /// than last time, or if the list is stale.
+    /// Records a response from `address`. Refreshes the member list if the list is stale, or if the
+    /// previous response came from a different member.
     pub(super) async fn record_response(&self, address: &str) {
         let Some(time_limit) = self.members().record_response(address, Instant::now()) else {
             return;
@@ -400,8 +403,8 @@ impl Scheduler {
         self.members().unresponsive.insert(address.to_owned());
     }
 
-    /// Returns whether the scheduler appears to have a single member. The configured endpoints
-    /// count too, because a new cluster may not list all its members yet.
+    /// Returns whether the scheduler appears to have a single member. The number of configured
+    /// endpoints is also checked, because a new cluster may not list all its members yet.
     pub(super) fn is_single_member(&self) -> bool {
         let members = self.members();
         members.count < 2 && members.configured.len() < 2
@@ -509,8 +512,8 @@ impl Scheduler {
         }))
     }
 
-    /// Pins the cluster's key mode to `wanted`, unless it is already pinned. Returns the key mode
-    /// in effect.
+    /// Pins the cluster's key mode to `wanted`, unless a key mode is already pinned. Returns the
+    /// key mode in effect.
     ///
     /// # Errors
     /// Returns an error if no member responds or the scheduler rejects the request.
@@ -529,7 +532,7 @@ impl Scheduler {
         self.pin_key_mode(wanted)
     }
 
-    /// Reports the highest ids and timestamps that a store has seen. Fills in the cluster id of
+    /// Reports the highest IDs and timestamps that a store has seen. Fills in the cluster ID of
     /// `seen`.
     ///
     /// # Errors
@@ -545,8 +548,8 @@ impl Scheduler {
         }))
     }
 
-    /// Requests that a scheduler with an empty data directory be added as a member. Fills in the
-    /// cluster id of `request`.
+    /// Asks the leader to add a new scheduler member whose data directory is empty. Fills in the
+    /// cluster ID of `request`.
     ///
     /// # Errors
     /// Returns an error if no member responds or the leader rejects the request.
@@ -599,7 +602,7 @@ impl Scheduler {
         }))
     }
 
-    /// Transfers scheduler leadership to `member_id`, or to any other member if it is 0.
+    /// Transfers scheduler leadership to `member_id`, or to any other member if `member_id` is 0.
     ///
     /// # Errors
     /// Returns an error if no member responds or the leader rejects the request.
@@ -610,8 +613,8 @@ impl Scheduler {
         }))
     }
 
-    /// Returns the plan for recovering regions from the loss of the given stores, without executing
-    /// it.
+    /// Returns the plan for recovering regions from the loss of the given stores. The plan is not
+    /// executed.
     ///
     /// # Errors
     /// Returns an error if no member responds or the scheduler rejects the request.
@@ -653,8 +656,8 @@ impl Scheduler {
         }))
     }
 
-    /// Returns the cluster's API mode and key mode. PD lacks this RPC and leaves the mode to the
-    /// stores, so assume their default of v1.
+    /// Returns the cluster's API mode and key mode. PD lacks this RPC, because in TiKV the API mode
+    /// is a store setting. For PD, this method assumes the stores' default mode, v1.
     pub(super) async fn cluster_state(&self) -> Result<ClusterState> {
         match self.get_cluster_state().await {
             Ok(state) => {
@@ -675,8 +678,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns the cached API mode, or `None` if it has not been fetched or the first store has not
-    /// chosen it yet.
+    /// Returns the cached API mode, or `None` if the mode has not been fetched or no store has set
+    /// it yet.
     pub(super) fn api_mode(&self) -> Option<ApiMode> {
         self.api_mode.get().copied()
     }
@@ -732,7 +735,7 @@ fn region_route(response: Result<pdpb::GetRegionResponse>) -> Result<Route> {
     })
 }
 
-/// Returns the cluster id in a `GetMembers` response, or the reason why the response is unusable.
+/// Returns the cluster ID in a `GetMembers` response, or the reason why the response is unusable.
 fn cluster_of(response: &pdpb::GetMembersResponse) -> Result<ClusterId, String> {
     check(response.header.as_ref()).map_err(|error| error.to_string())?;
     match response.header.as_ref().map_or(0, |header| header.cluster_id) {

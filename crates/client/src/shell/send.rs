@@ -35,15 +35,15 @@ pub(super) fn classify_status(status: &Status) -> Result<StoreError, Failure> {
     }
     let (code, message) = wire::split_code(status.message());
     match (status.code(), code) {
-        // The server reports an undetermined outcome with status `Unavailable`, because TiKV
-        // clients recognise no other signal for it on a unary RPC.
+        // The server reports an undetermined outcome with status `Unavailable` and this error code.
+        // On a unary RPC, TiKV clients recognise no other signal for an undetermined outcome.
         (_, Some(Code::Undetermined)) => {
             Ok(StoreError::Region(RegionError::Undetermined { reason: message }))
         }
         (GrpcCode::Unimplemented, _) => {
             Ok(StoreError::Refused { code: Code::Unsupported, message })
         }
-        // The client or the server rejected the message for its size, before anything was executed.
+        // The client or the server rejected the message as too large, before anything was executed.
         (GrpcCode::OutOfRange, _) => Ok(StoreError::Refused { code: Code::EntryTooLarge, message }),
         (GrpcCode::InvalidArgument | GrpcCode::FailedPrecondition, code) => {
             Ok(StoreError::Refused { code: code.unwrap_or(Code::InvalidRequest), message })

@@ -51,7 +51,7 @@ pub(super) async fn exchange(
             response_errors(response.region_error, response.error, at).and_then(|errors| {
                 match errors[..] {
                     [] => pairs(response.pairs),
-                    // The pairs only repeat the response-level error.
+                    // Ignore the pairs, because they only repeat the response-level error.
                     _ => Ok(TxnResponse::rejected(errors)),
                 }
             })
@@ -220,7 +220,7 @@ fn prewrite_to_proto(prewrite: Prewrite, mut context: pb::Context) -> pb::Prewri
     };
     let is_pessimistic = prewrite.for_update_ts != TimeStamp::ZERO;
     let pessimistic_actions = if is_pessimistic {
-        prewrite.mutations.iter().map(|one| action(one.is_locked).into()).collect()
+        prewrite.mutations.iter().map(|mutation| action(mutation.is_locked).into()).collect()
     } else {
         Vec::new()
     };
@@ -292,8 +292,8 @@ fn check_to_proto(check: CheckStatus, context: pb::Context) -> pb::CheckTxnStatu
     }
 }
 
-/// Builds the response to an all-or-nothing command: `reply` if there are no key errors, and only
-/// the errors otherwise.
+/// Builds the response to an all-or-nothing command. The response contains either the key errors
+/// or, if there are none, `reply`.
 fn all_or_nothing(errors: Vec<KeyError>, reply: Reply) -> TxnResponse {
     if errors.is_empty() { TxnResponse::ok(reply) } else { TxnResponse::rejected(errors) }
 }
@@ -394,7 +394,8 @@ fn pairs_before_lock(all: Vec<pb::KvPair>) -> Result<TxnResponse, StoreError> {
     Ok(txn_response)
 }
 
-/// Fills in a lock's key if it is missing. Some stores set the key only in the enclosing pair.
+/// Fills in the key of a lock if the store left it empty. Some stores set the key only in the
+/// enclosing pair.
 fn with_key(mut error: KeyError, key: Bytes) -> KeyError {
     if let KeyError::Locked(lock) = &mut error
         && lock.key.is_empty()

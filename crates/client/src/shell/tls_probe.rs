@@ -39,7 +39,7 @@ impl Client {
     }
 
     /// Asks the stores or schedulers at `addresses` for their TLS setup. A result is `None` if the
-    /// server does not respond, is too old to report, or is not reached over TLS.
+    /// server does not respond or is too old to send a report, or if this client does not use TLS.
     #[doc(hidden)]
     pub async fn tls_reports(&self, addresses: &[String]) -> Vec<Option<Report>> {
         join_all(addresses.iter().map(|address| self.tls_report(address))).await

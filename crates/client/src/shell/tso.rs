@@ -5,8 +5,8 @@
 //! response contains the highest timestamp of a contiguous batch, and each caller gets a distinct
 //! timestamp from that batch.
 //!
-//! Invariant: a caller's timestamp is allocated after the caller requested it. A request therefore
-//! never serves callers that arrived after it was sent.
+//! Invariant: a caller's timestamp is allocated after the caller asked for it. A caller therefore
+//! never joins a request that is already in flight.
 
 use std::sync::{Arc, OnceLock};
 
@@ -82,8 +82,8 @@ async fn serve(scheduler: Arc<Scheduler>, mut queue: mpsc::Receiver<Waiter>) {
     }
 }
 
-/// Fetches `count` timestamps and returns the highest. Uses the open stream if possible, and
-/// otherwise opens one to any member that responds.
+/// Fetches `count` timestamps and returns the highest. Uses the open stream if it still works. If
+/// not, opens a new stream to any member that responds.
 async fn fetch(
     scheduler: &Scheduler,
     stream: &mut Option<Stream>,
@@ -127,7 +127,7 @@ async fn fetch(
 
 /// A failed TSO request to one member.
 enum TsoError {
-    /// The member is unavailable, so the request should be retried on another one.
+    /// The member is unavailable, so the request should be retried on another member.
     Unavailable(String),
     /// The request was rejected or the response was invalid.
     Rejected(Error),

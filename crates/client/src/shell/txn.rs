@@ -26,8 +26,8 @@ use crate::{
 /// for update, and waits for other transactions' locks.
 ///
 /// After an error of kind [`Kind::Conflict`](crate::error::Kind::Conflict), retrying in a new
-/// transaction may succeed. After [`Error::Undetermined`] the transaction may have committed. After
-/// any other error it has not.
+/// transaction may succeed. After [`Error::Undetermined`], the transaction may have committed.
+/// After any other error, the transaction has not committed.
 #[derive(Clone, Debug)]
 pub struct TxnClient {
     client: Client,
@@ -49,8 +49,9 @@ impl TxnClient {
         self
     }
 
-    /// Returns a client that attempts commits in `mode`. A commit may fall back to a mode with more
-    /// phases.
+    /// Returns a client that attempts commits in `mode`. If a transaction does not qualify for that
+    /// mode, the commit falls back from one-phase commit to async commit, and then to two-phase
+    /// commit.
     #[must_use]
     pub fn with_commit_mode(mut self, mode: CommitMode) -> TxnClient {
         self.mode = mode;
@@ -73,9 +74,11 @@ impl TxnClient {
         self.begin_with(Locking::Pessimistic).await
     }
 
-    /// Sets the service safe point of `service` to `at` for `ttl`, replacing any previous one. This
-    /// prevents GC from removing the versions that a read at `at` needs. Returns false if they may
-    /// have been removed already.
+    /// Sets the service safe point of `service` to the timestamp `at`, replacing the service's
+    /// previous safe point. Until `ttl` expires, GC keeps the versions that a read at that
+    /// timestamp needs.
+    ///
+    /// Returns false if GC may already have removed some of these versions.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable or has too many service safe points.
@@ -95,8 +98,8 @@ impl TxnClient {
             })
             .await?
             .min_safe_point;
-        // GC checks the service safe points before it advances, so read the GC safe point only
-        // after registering ours.
+        // GC checks the service safe points before advancing the GC safe point. Read the GC safe
+        // point only after registering the service safe point, so that no advance is missed.
         let safe_point = scheduler.get_gc_safe_point(pdpb::GetGcSafePointRequest::default());
         Ok(smallest <= at.0 && safe_point.await?.safe_point <= at.0)
     }
@@ -107,14 +110,15 @@ impl TxnClient {
         self.set_service_safe_point(service, at, ttl).await
     }
 
-    /// Tells the scheduler that the backup taken at `at` has completed. The scheduler exports the
-    /// time of the last report as the metric `tinykv_backup_last_success_timestamp_seconds`.
+    /// Tells the scheduler that the backup with the timestamp `backup_ts` has completed. The
+    /// scheduler exports the time of the last report as the metric
+    /// `tinykv_backup_last_success_timestamp_seconds`.
     ///
     /// # Errors
     /// Returns an error if the scheduler is unreachable.
     pub async fn report_backup(&self, at: TimeStamp) -> Result<()> {
-        // The scheduler reserves this service id. An older scheduler treats it as an ordinary
-        // service safe point, which expires after one second.
+        // The scheduler reserves this service ID for backup reports. An older scheduler treats the
+        // report as an ordinary service safe point that expires after one second.
         let request = pdpb::UpdateServiceGcSafePointRequest {
             header: None,
             service_id: Bytes::from_static(b"tinykv-last-backup"),
@@ -147,9 +151,10 @@ impl TxnClient {
         Ok(Transaction { txns: self.clone(), core, heart_beat: None })
     }
 
-    /// Returns a read-only snapshot of the data committed at or before `version`. Reads below the
-    /// GC safe point may miss data. Reading at a future version forces later async commits to use a
-    /// timestamp above it.
+    /// Returns a read-only snapshot of the data committed at or before `version`.
+    ///
+    /// If `version` is below the GC safe point, reads may fail or miss data. If `version` is in the
+    /// future, a read forces later async commits to use a commit timestamp above `version`.
     pub fn snapshot(&self, version: TimeStamp) -> Snapshot {
         Snapshot { txns: self.clone(), version }
     }
@@ -164,7 +169,7 @@ impl TxnClient {
     }
 
     /// Waits for background cleanup to finish, such as committing secondary keys or rolling back
-    /// failed transactions. If a program exits without calling this, the remaining locks are
+    /// failed transactions. If a program exits without calling this method, the remaining locks are
     /// resolved by the next client that encounters them.
     pub async fn idle(&self) {
         loop {
@@ -257,7 +262,8 @@ impl Snapshot {
         Ok(self.txns.read(command).await?.pop().map(|pair| pair.value))
     }
 
-    /// Returns the pairs for those `keys` that exist in the snapshot, in the order of `keys`.
+    /// Reads `keys` and returns their pairs, in the order of `keys`. Keys that do not exist in the
+    /// snapshot are omitted.
     ///
     /// # Errors
     /// Returns an error if the read fails or times out.
@@ -311,9 +317,9 @@ fn in_order(keys: &[Bytes], mut found: Vec<Pair>) -> Vec<Pair> {
 
 /// An active transaction.
 ///
-/// Dropping it without calling [`Transaction::commit`] or [`Transaction::rollback`] discards its
-/// writes. Its pessimistic locks then remain until their TTL expires and another client resolves
-/// them.
+/// Dropping a transaction without calling [`Transaction::commit`] or [`Transaction::rollback`]
+/// discards its writes. Any pessimistic locks remain until their TTL expires and another client
+/// resolves them.
 #[derive(Debug)]
 pub struct Transaction {
     txns: TxnClient,
@@ -330,12 +336,13 @@ impl Drop for Transaction {
 
 impl Transaction {
     /// Returns the start timestamp, which identifies the transaction. Reads see the data committed
-    /// at or before it.
+    /// at or before this timestamp.
     pub fn start_ts(&self) -> TimeStamp {
         self.core.start_ts()
     }
 
-    /// Returns the value of `key` at the start timestamp, or this transaction's own write to it.
+    /// Returns the value of `key`, or `None` if the key does not exist. The read sees this
+    /// transaction's own writes, and the data committed at or before the start timestamp.
     ///
     /// # Errors
     /// Returns an error if the read fails or times out.
@@ -346,7 +353,8 @@ impl Transaction {
         }
     }
 
-    /// Returns the pairs for those `keys` that exist, in the order of `keys`.
+    /// Reads `keys` and returns their pairs, in the order of `keys`. Keys that do not exist are
+    /// omitted.
     ///
     /// # Errors
     /// Returns an error if the read fails or times out.
@@ -405,12 +413,12 @@ impl Transaction {
         Ok(())
     }
 
-    /// Inserts `key`, which must not exist yet. A pessimistic transaction checks this immediately,
-    /// and an optimistic one at commit.
+    /// Sets `key` to `value` if the key does not exist yet. A pessimistic transaction checks for
+    /// the key immediately. An optimistic transaction checks at commit.
     ///
     /// # Errors
-    /// Returns [`Error::KeyExists`] if the key exists, or another error if it cannot be locked. The
-    /// transaction is then unchanged.
+    /// Returns [`Error::KeyExists`] if the key exists, or another error if the key cannot be
+    /// locked. The transaction is then unchanged.
     pub async fn insert(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
         let key = key.into();
         if self.core.locking() == Locking::Pessimistic {
@@ -435,8 +443,8 @@ impl Transaction {
     }
 
     /// Protects `keys` against concurrent writes until the commit. A pessimistic transaction locks
-    /// them immediately. An optimistic transaction fails at commit if another transaction has
-    /// written them.
+    /// the keys immediately. An optimistic transaction fails at commit if another transaction has
+    /// written any of the keys.
     ///
     /// # Errors
     /// Returns an error if the keys cannot be locked. The transaction is then unchanged.
@@ -453,7 +461,7 @@ impl Transaction {
     }
 
     /// Reads `key` and protects it against concurrent writes until the commit. A pessimistic
-    /// transaction reads the latest value, and an optimistic one reads the value at its start
+    /// transaction reads the latest value. An optimistic transaction reads the value at its start
     /// timestamp.
     ///
     /// # Errors
@@ -520,12 +528,12 @@ impl Transaction {
         }
     }
 
-    /// Commits the transaction and returns the commit timestamp, from which its writes are visible.
-    /// Returns `None` if nothing was written or locked.
+    /// Commits the transaction and returns the commit timestamp. The writes are visible to reads at
+    /// or after that timestamp. Returns `None` if nothing was written or locked.
     ///
     /// # Errors
-    /// Returns [`Error::Undetermined`] if the transaction may have committed. After any other error
-    /// it has not committed and never will.
+    /// Returns [`Error::Undetermined`] if the transaction may have committed. After any other
+    /// error, the transaction has not committed and never will.
     pub async fn commit(mut self) -> Result<Option<TimeStamp>> {
         let (timeout, seed) = (self.txns.options.timeout, self.txns.client.next_seed());
         let finished = self.txns.drive(Commit::new(self.core.commit_plan(), timeout, seed)).await;

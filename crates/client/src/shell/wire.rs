@@ -1,5 +1,5 @@
 //! Conversions between protobuf messages and internal types, including errors. Both clients and
-//! servers use them.
+//! servers use these conversions.
 //!
 //! The conversions preserve every field that the receiver needs. Unknown enum values from newer
 //! versions map to the safest available value.
@@ -69,8 +69,8 @@ pub fn epoch_to_proto(epoch: RegionEpoch) -> metapb::RegionEpoch {
     metapb::RegionEpoch { conf_ver: epoch.conf_ver, version: epoch.version }
 }
 
-/// Converts a peer from protobuf. An unknown role is treated as a learner, which does not count
-/// towards a quorum or receive requests.
+/// Converts a peer from protobuf. A peer with an unknown role is treated as a learner, so it does
+/// not count towards a quorum or receive requests.
 pub fn peer(peer: &metapb::Peer) -> Peer {
     Peer {
         id: PeerId(peer.id),
@@ -92,7 +92,7 @@ pub fn peer_to_proto(peer: &Peer) -> metapb::Peer {
     }
 }
 
-/// Returns the leader's store id, or `None` if the peer is missing or empty.
+/// Returns the leader's store ID, or `None` if the peer is missing or empty.
 pub fn leader(leader: Option<&metapb::Peer>) -> Option<StoreId> {
     leader.filter(|peer| peer.store_id != 0).map(|peer| StoreId(peer.store_id))
 }
@@ -160,7 +160,8 @@ pub(super) fn region_error(error: errorpb::Error, context: &RequestContext) -> S
     } else if let Some(undetermined) = error.undetermined_result {
         RegionError::Undetermined { reason: split_code(&undetermined.message).1 }
     } else if error.stale_command.is_some() {
-        // The leader changed while the command was in flight, so it may still have been committed.
+        // The leader changed while the command was in flight, so the command may still have been
+        // committed.
         RegionError::Undetermined { reason: split_code(&error.message).1 }
     } else if let Some(full) = error.disk_full {
         return StoreError::Refused {

@@ -1,16 +1,18 @@
 //! Transactional commands and their responses, independent of protobuf.
 //!
-//! A [`Command`] is one protocol operation on any number of keys. Like a raw request, it is used at
-//! two levels. A state machine issues it with user keys, and a call splits it by region and sends
-//! it to the stores with request keys. [`TxnResponse`] is used at both levels too. The part of a
-//! command that failed with key errors is returned as a new command (`left`), so that the caller
-//! can resolve the errors and retry only that part.
+//! A [`Command`] is one protocol operation on any number of keys. Like a raw request, a command is
+//! used at two levels. A state machine issues the command with user keys. A call then splits the
+//! command by region, and sends the parts to the stores with request keys.
+//!
+//! [`TxnResponse`] is used at both levels too. The part of a command that failed with key errors is
+//! returned as a new command in [`TxnResponse::left`], so that the caller can resolve the errors
+//! and retry only that part.
 
 use types::{Bytes, KeyRange, TimeStamp};
 
 use crate::request::{Direction, Effect, Pair};
 
-/// The timestamp of a read, and the locks that it may ignore.
+/// The timestamp of a read, and the locks that the read may ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadAt {
     /// The read sees commits at or before this timestamp.
@@ -49,8 +51,8 @@ pub struct Mutation {
     pub is_locked: bool,
 }
 
-/// The commit protocol to attempt. A commit falls back to an earlier variant if a store requires
-/// it.
+/// The commit protocol to attempt. If the transaction or a store does not allow the requested
+/// protocol, the commit falls back from `OnePhase` to `Async`, and then to `TwoPhase`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CommitMode {
     /// Two-phase commit (2PC): prewrite all keys, fetch a commit timestamp, then commit the primary
@@ -76,8 +78,8 @@ pub struct Prewrite {
     /// The timestamp at which the pessimistic locks were acquired, or zero for an optimistic
     /// transaction.
     pub for_update_ts: TimeStamp,
-    /// The lock TTL in milliseconds from `start_ts`. After it expires, other clients may resolve
-    /// the locks.
+    /// The lock TTL in milliseconds from `start_ts`. After the TTL expires, other clients may
+    /// resolve the locks.
     pub ttl_ms: u64,
     /// The number of keys in the whole transaction.
     pub size: u64,
@@ -104,12 +106,14 @@ pub struct LockKeys {
     pub primary: Bytes,
     /// The transaction's start timestamp.
     pub start_ts: TimeStamp,
-    /// The timestamp to lock at. A version committed after it is a write conflict.
+    /// The timestamp at which to acquire the locks. A version committed after this timestamp causes
+    /// a write conflict.
     pub for_update_ts: TimeStamp,
-    /// The lock TTL in milliseconds from `start_ts`. After it expires, other clients may resolve
-    /// the locks.
+    /// The lock TTL in milliseconds from `start_ts`. After the TTL expires, other clients may
+    /// resolve the locks.
     pub ttl_ms: u64,
-    /// Whether the transaction holds no other lock, in which case it cannot be part of a deadlock.
+    /// Whether this is the transaction's first lock. A transaction that holds no locks cannot be
+    /// part of a deadlock.
     pub is_first: bool,
     /// How long the store may wait for another transaction's lock, in milliseconds.
     pub wait_ms: u64,
@@ -122,13 +126,14 @@ pub struct CheckStatus {
     pub primary: Bytes,
     /// The start timestamp of the transaction to check.
     pub lock_ts: TimeStamp,
-    /// The reader's timestamp, above which the store pushes the transaction's minimum commit
-    /// timestamp. Zero if the caller is not a reader.
+    /// The reader's timestamp, or zero if the caller is not a reader. The store pushes the checked
+    /// transaction's minimum commit timestamp above this timestamp.
     pub caller_ts: TimeStamp,
-    /// The current timestamp, used to check lock expiry. The maximum timestamp treats the lock as
-    /// expired regardless of its TTL.
+    /// The current timestamp, used to check lock expiry. With [`TimeStamp::MAX`], the store treats
+    /// the lock as expired regardless of its TTL.
     pub current_ts: TimeStamp,
-    /// Whether to roll the transaction back if the primary key has no record of it.
+    /// Whether to roll the transaction back if the primary key has no lock or commit record for the
+    /// transaction.
     pub rollback_if_unknown: bool,
     /// Whether to treat an async commit lock as a 2PC lock, because the transaction has fallen back
     /// to 2PC.
@@ -173,12 +178,12 @@ pub enum Command {
     Commit {
         /// The keys to commit, sorted.
         keys: Vec<Bytes>,
-        /// Whether this command is the commit point, meaning that it includes the primary key of a
-        /// transaction that is not committed yet.
+        /// Whether this command is the transaction's commit point. This is true if the command
+        /// includes the primary key and the transaction is not committed yet.
         decides: bool,
         /// The transaction's start timestamp.
         start_ts: TimeStamp,
-        /// The commit timestamp, from which the writes are visible.
+        /// The commit timestamp. The writes are visible to reads at or after this timestamp.
         commit_ts: TimeStamp,
     },
     /// Removes the transaction's locks and prevents delayed prewrites from succeeding. Returns
@@ -189,8 +194,8 @@ pub enum Command {
         /// The transaction's start timestamp.
         start_ts: TimeStamp,
     },
-    /// Acquires pessimistic locks. Returns [`Reply::Pairs`], which contains the existing keys if
-    /// values were requested.
+    /// Acquires pessimistic locks. Returns [`Reply::Pairs`]. If values were requested, the reply
+    /// contains the locked keys that exist, with their values.
     Lock(LockKeys),
     /// Releases pessimistic locks (TiKV's `PessimisticRollback`). Returns [`Reply::Done`].
     Unlock {
@@ -204,15 +209,16 @@ pub enum Command {
     /// Checks the status of a transaction. Returns [`Reply::Status`].
     CheckStatus(CheckStatus),
     /// Checks whether the secondary keys of an async commit are prewritten. A key that is not
-    /// prewritten is rolled back, so that it never can be. Returns [`Reply::Secondaries`].
+    /// prewritten is rolled back, so that a delayed prewrite of that key fails. Returns
+    /// [`Reply::Secondaries`].
     CheckSecondaries {
         /// The secondary keys to check, sorted.
         keys: Vec<Bytes>,
         /// The transaction's start timestamp.
         start_ts: TimeStamp,
     },
-    /// Commits or rolls back another transaction's locks, according to its status. Returns
-    /// [`Reply::Done`].
+    /// Commits or rolls back another transaction's locks, according to that transaction's status.
+    /// Returns [`Reply::Done`].
     Resolve {
         /// The keys whose locks to resolve, sorted.
         keys: Vec<Bytes>,
@@ -233,8 +239,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// Returns the effect of executing this command twice, or of not knowing whether it was
-    /// executed.
+    /// Returns the effect of executing this command twice. The effect also determines whether a
+    /// lost response leaves the transaction's outcome undetermined.
     pub fn effect(&self) -> Effect {
         match self {
             Command::Prewrite(prewrite) if prewrite.mode != CommitMode::TwoPhase => Effect::Decides,
@@ -246,7 +252,8 @@ impl Command {
     }
 
     /// Returns whether this is a cleanup command that runs after the transaction has ended. No
-    /// caller waits for it. If it is lost, other clients resolve the locks instead.
+    /// caller waits for a cleanup command. If the command is lost, other clients resolve the locks
+    /// instead.
     pub fn is_cleanup(&self) -> bool {
         match self {
             Command::Commit { decides, .. } => !decides,
@@ -285,7 +292,7 @@ impl Command {
 pub struct Lock {
     /// The locked key.
     pub key: Bytes,
-    /// The transaction's primary key, which records its status.
+    /// The transaction's primary key, which records the transaction's status.
     pub primary: Bytes,
     /// The start timestamp of the transaction that holds the lock.
     pub start_ts: TimeStamp,
@@ -298,8 +305,8 @@ pub struct Lock {
     pub for_update_ts: TimeStamp,
     /// The lower bound for the transaction's commit timestamp.
     pub min_commit_ts: TimeStamp,
-    /// Whether the transaction uses async commit, so that it is committed once all keys are
-    /// prewritten.
+    /// Whether the transaction uses async commit. An async commit transaction is committed as soon
+    /// as all its keys are prewritten.
     pub is_async: bool,
     /// The secondary keys. Set only on the primary lock of an async commit.
     pub secondaries: Vec<Bytes>,
@@ -374,7 +381,7 @@ pub enum Reply {
         /// The minimum commit timestamp of an async commit, or zero if the transaction must use
         /// 2PC.
         min_commit_ts: TimeStamp,
-        /// The commit timestamp if 1PC committed the transaction, and zero otherwise.
+        /// The commit timestamp if the transaction was committed with 1PC, or zero if it was not.
         one_phase_ts: TimeStamp,
     },
     /// The keys were committed at this timestamp.
@@ -384,7 +391,8 @@ pub enum Reply {
     /// The status of a transaction. If both `ttl_ms` and `commit_ts` are zero, the transaction is
     /// rolled back, unless `action` is [`Action::Undecided`].
     Status {
-        /// If the transaction is in progress, its lock TTL in milliseconds from its start.
+        /// If the transaction is in progress, its lock TTL in milliseconds from the start
+        /// timestamp.
         ttl_ms: u64,
         /// If the transaction is committed, its commit timestamp.
         commit_ts: TimeStamp,

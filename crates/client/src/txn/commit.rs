@@ -1,20 +1,23 @@
 //! Commits a transaction with 1PC, async commit or 2PC, depending on what the stores allow.
 //!
-//! 1. Prewrite all keys, resolving any conflicting locks. If all keys are in one region, this may
-//!    already commit the transaction (1PC). If every store returns a minimum commit timestamp, the
-//!    transaction is committed at the largest one (async commit).
-//! 2. Otherwise, fetch a commit timestamp and commit the primary key. This is the commit point.
-//! 3. Commit the remaining keys ([`Finished::then`]). The caller need not wait for this. If it
-//!    never happens, other clients resolve the locks.
+//! 1. Prewrite all keys, resolving any conflicting locks. If all keys are in one region, the
+//!    prewrite may already commit the transaction (1PC). If every store returns a minimum commit
+//!    timestamp, the transaction is committed at the largest of these timestamps (async commit).
+//! 2. If step 1 did not commit the transaction, fetch a commit timestamp and commit the primary key
+//!    (2PC). This is the commit point.
+//! 3. Commit the remaining keys ([`Finished::then`]). The caller need not wait for this step. If
+//!    the step never runs, other clients resolve the locks.
 //!
 //! Invariants:
-//! 1. The result is a success only if the transaction is committed, and a failure only if it can
-//!    never commit. Otherwise it is [`Error::Undetermined`].
-//! 2. A transaction that may be committed is never rolled back without checking its status, as any
-//!    other client would (`Resolver::for_own_txn`). A rolled-back status is trusted only above the
-//!    GC safe point, because GC may have removed a commit record below it.
+//! 1. The result is a success only if the transaction is committed, and a failure only if the
+//!    transaction can never commit. In all other cases the result is [`Error::Undetermined`].
+//! 2. If the transaction may be committed, the client does not roll it back directly. The client
+//!    first checks the status, as any other client would (`Resolver::for_own_txn`). A status of
+//!    "rolled back" is trusted only if the start timestamp is not below the GC safe point, because
+//!    GC may have removed an older commit record.
 //! 3. An optimistic transaction waits only for locks of older transactions, and aborts on locks of
-//!    newer ones. Two transactions therefore never block each other until their locks expire.
+//!    newer transactions. This rule prevents two transactions from waiting for each other until
+//!    their locks expire.
 
 use std::time::Duration;
 
@@ -55,8 +58,8 @@ pub struct Plan {
 pub struct Finished {
     /// The commit timestamp or the error. `Ok(None)` means that there was nothing to write.
     pub result: Result<Option<TimeStamp>>,
-    /// A cleanup command that commits or rolls back the remaining locks. If it is not run, other
-    /// clients resolve the locks when they encounter them.
+    /// A cleanup command that commits or rolls back the remaining locks. If the caller does not run
+    /// the command, other clients resolve the locks when they encounter them.
     pub then: Option<Command>,
 }
 
@@ -77,8 +80,9 @@ enum State {
     Committing(TimeStamp),
     /// Checking the transaction's status after an error that left the outcome unknown.
     CheckingStatus(Resolver, Error),
-    /// The status is "rolled back". Reading the primary key, ignoring other transactions' locks, to
-    /// verify that GC cannot have removed a commit record.
+    /// Verifying a status of "rolled back". The client reads the primary key at the start
+    /// timestamp. If the store accepts the read, GC cannot have removed the transaction's commit
+    /// record.
     CheckingSafePoint(Error, ReadAt),
 }
 
@@ -91,8 +95,8 @@ pub struct Commit {
     left: Prewrite,
     /// The largest minimum commit timestamp returned by any store.
     min_commit_ts: TimeStamp,
-    /// Whether a request that may have committed the transaction has been sent. This is either the
-    /// primary's commit, or an async commit or 1PC prewrite.
+    /// Whether the client has sent a request that may have committed the transaction: the commit of
+    /// the primary key, or a prewrite with async commit or 1PC.
     may_be_decided: bool,
     state: State,
     budget: RetryBudget,
@@ -100,14 +104,16 @@ pub struct Commit {
 }
 
 impl Commit {
-    /// Creates a commit that may take up to `timeout`. If the outcome is unknown by then,
-    /// determining it may take another `timeout`. `seed` only affects backoff jitter.
+    /// Creates a commit that may take up to `timeout`. If the outcome is still unknown at the
+    /// deadline, checking the transaction's status may take another `timeout`. `seed` only affects
+    /// backoff jitter.
     pub fn new(plan: Plan, timeout: Duration, seed: u64) -> Commit {
         let primary = plan.primary.clone().unwrap_or_default();
         let mut secondaries = locked_keys(&plan.mutations);
         let mut mode = plan.mode;
-        // `CheckNotExists` leaves no lock, so a client that resolves an async commit could not see
-        // that the check failed, and would commit the other keys. Such transactions must use 2PC.
+        // A transaction with `CheckNotExists` mutations must use 2PC, because these mutations leave
+        // no lock. A client that resolves an async commit could not see that the check failed, and
+        // would commit the other keys.
         let checks = secondaries.len() < plan.mutations.len();
         if checks || !plan::may_be_async(&secondaries) {
             mode = CommitMode::TwoPhase;
@@ -180,8 +186,8 @@ impl Commit {
         }
         match self.left.mode {
             CommitMode::TwoPhase => self.prewrite(now),
-            // The stores derive the commit timestamp from the timestamps that they have seen, so
-            // first fetch a lower bound from the TSO.
+            // With async commit and 1PC, the stores derive the commit timestamp from the timestamps
+            // that they have seen. First fetch a lower bound for the commit timestamp from the TSO.
             CommitMode::Async | CommitMode::OnePhase => {
                 self.state = State::FetchingMinCommitTs;
                 Ok(Output::Timestamp)
@@ -206,8 +212,8 @@ impl Commit {
             Reply::Prewritten { one_phase_ts, .. } if one_phase_ts != TimeStamp::ZERO => {
                 return Ok(Output::Done(Finished { result: Ok(Some(one_phase_ts)), then: None }));
             }
-            // If any store falls back to 2PC, the whole transaction does, and the other stores'
-            // timestamps no longer determine the commit timestamp.
+            // If any store falls back to 2PC, the whole transaction must use 2PC. The commit
+            // timestamp then comes from the TSO instead of from the stores.
             Reply::Prewritten { min_commit_ts: TimeStamp::ZERO, .. } => {
                 self.left.mode = CommitMode::TwoPhase;
             }
@@ -331,8 +337,8 @@ impl Commit {
         }
     }
 
-    /// Handles a fatal `error`. Rolls back if the transaction definitely has not committed, and
-    /// otherwise checks its status.
+    /// Handles a fatal `error`. Rolls the transaction back if it definitely has not committed. If
+    /// it may have committed, checks its status.
     fn fail(&mut self, now: Duration, error: Error) -> Output<Finished> {
         // A write conflict, a missing role or a key mode conflict means that the prewrite can never
         // succeed, so the failure is definite. After any other error, an earlier attempt may still
@@ -354,22 +360,23 @@ impl Commit {
         }
     }
 
-    /// Returns the command that rolls back every key that the transaction may have locked, or that
-    /// an in-flight prewrite may still lock.
+    /// Returns the rollback command for the transaction. The command covers every key that may be
+    /// locked already, or that an in-flight prewrite may still lock.
     fn rollback(&self, cause: &Error) -> Option<Command> {
         let mut keys = locked_keys(&self.plan.mutations);
         if let Error::WriteConflict { key, .. } = cause
             && self.is_optimistic()
         {
-            // This transaction has no lock on the conflicting key and can never acquire one. On a
-            // hot key, writing a rollback record for every loser would delay the other
-            // transactions.
+            // Skip the conflicting key, because this transaction has no lock on it and can never
+            // acquire one. On a hot key, writing a rollback record for every failed transaction
+            // would delay the other transactions.
             keys.retain(|other| other != key);
         }
         (!keys.is_empty()).then(|| Command::Rollback { keys, start_ts: self.plan.start_ts })
     }
 
-    /// Starts checking the transaction's status, which rolls it back unless it has committed.
+    /// Starts checking the transaction's status. The check rolls the transaction back unless it has
+    /// committed.
     fn check_status(&mut self, now: Duration, error: Error) -> Output<Finished> {
         self.budget = RetryBudget::new("commit", self.timeout, self.seed.wrapping_add(1));
         self.budget.start(now);
@@ -450,8 +457,8 @@ impl Commit {
         let Input::Ran(Ok(read)) = input else { return self.finish(None, error) };
         match read.errors.first() {
             None => self.finish(Some(TimeStamp::ZERO), error),
-            // An older transaction's lock says nothing about the safe point, so retry and ignore
-            // that lock.
+            // A lock from an older transaction says nothing about the safe point. Retry the read,
+            // ignoring that lock.
             Some(KeyError::Locked(lock)) if !at.resolved.contains(&lock.start_ts) => {
                 at.resolved.push(lock.start_ts);
                 self.check_safe_point(now, error, at)
@@ -460,8 +467,8 @@ impl Commit {
         }
     }
 
-    /// Builds the final result from `decision`, which is the commit timestamp, zero if rolled back,
-    /// or `None` if unknown.
+    /// Builds the final result. `decision` is the commit timestamp if the transaction committed,
+    /// zero if it was rolled back, and `None` if the outcome is unknown.
     fn finish(&self, decision: Option<TimeStamp>, error: Error) -> Output<Finished> {
         let finished = match decision {
             Some(TimeStamp::ZERO) => {
@@ -490,7 +497,8 @@ impl Commit {
     }
 }
 
-/// Returns the keys that prewrite locks, which excludes `CheckNotExists` mutations.
+/// Returns the keys that the prewrite will lock. `CheckNotExists` mutations take no lock, so their
+/// keys are omitted.
 fn locked_keys(mutations: &[Mutation]) -> Vec<Bytes> {
     let locks = |mutation: &&Mutation| mutation.op != Op::CheckNotExists;
     mutations.iter().filter(locks).map(|mutation| mutation.key.clone()).collect()

@@ -1,8 +1,8 @@
 //! Transaction heartbeats, which extend the primary lock's TTL so that other clients do not roll
 //! back a long transaction.
 //!
-//! The driver stops the heartbeat when the transaction ends. It also stops by itself if the primary
-//! lock is gone, or if the transaction exceeds its maximum lifetime.
+//! The driver stops the heartbeat when the transaction ends. The heartbeat also stops by itself if
+//! the primary lock no longer exists, or if the transaction exceeds its maximum lifetime.
 
 use std::time::Duration;
 
@@ -23,8 +23,9 @@ pub struct HeartBeat {
 }
 
 impl HeartBeat {
-    /// Creates a heartbeat for transaction `start_ts`. `began` is its start time on the clock
-    /// passed to [`Machine::step`]. Each heartbeat keeps the locks valid for another `ttl`.
+    /// Creates a heartbeat for transaction `start_ts`. `started_at` is the transaction's start time
+    /// on the clock passed to [`Machine::step`]. Each heartbeat keeps the locks valid for another
+    /// `ttl`.
     pub fn new(primary: Bytes, start_ts: TimeStamp, began: Duration, ttl: Duration) -> HeartBeat {
         HeartBeat { primary, start_ts, began, ttl }
     }

@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{Error, Result, backoff::BackoffReason, request::Pair};
 
-/// How long a store may wait for another transaction's lock. After that, the client checks the
-/// status of the lock holder.
+/// How long a store may wait for another transaction's lock. After this timeout, the client checks
+/// the status of the lock holder.
 const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The extra work that a pessimistic lock request performs on its keys.
@@ -41,8 +41,8 @@ pub use LockIntent as Wish;
 pub struct Plan {
     /// The keys to lock, sorted and without duplicates.
     pub keys: Vec<Bytes>,
-    /// The subset of `keys` that the transaction has already locked. These stay locked even if the
-    /// request fails.
+    /// The subset of `keys` that the transaction has already locked. These keys stay locked even if
+    /// the request fails.
     pub held: Vec<Bytes>,
     /// Whether to also read the values or check that the keys do not exist.
     pub wish: LockIntent,
@@ -72,8 +72,8 @@ pub struct Locked {
 pub struct Finished {
     /// The locked keys, or the error.
     pub result: Result<Locked>,
-    /// After a failure, a cleanup command that releases any locks that were acquired. If it is not
-    /// run, other clients resolve the locks when they encounter them.
+    /// After a failure, a cleanup command that releases any locks that were acquired. If the caller
+    /// does not run the command, other clients resolve the locks when they encounter them.
     pub then: Option<Command>,
 }
 

@@ -1,8 +1,8 @@
 //! The interface and retry helpers shared by the transaction state machines.
 //!
 //! A state machine does one thing at a time: the driver responds to every [`Output`] except `Done`
-//! with exactly one [`Input`]. Work that spans several stores is a single command, which a
-//! [`Call`](crate::Call) executes.
+//! with exactly one [`Input`]. An operation that spans several stores is still a single command. A
+//! [`Call`](crate::Call) splits the command and executes the parts.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ pub enum Input {
     Start,
     /// The result of an [`Output::Run`] command.
     Ran(Result<TxnResponse, Error>),
-    /// The result of [`Output::Timestamp`]. The timestamp is greater than all that were issued
-    /// before it was requested.
+    /// The result of [`Output::Timestamp`]. The timestamp must be greater than every timestamp that
+    /// was issued before the request.
     Timestamp(Result<TimeStamp, Error>),
     /// An [`Output::Wait`] timer expired.
     Timer,
@@ -139,7 +139,7 @@ impl RetryBudget {
         }
     }
 
-    /// Records `error` and returns the backoff delay, capped at `at_most`.
+    /// Records `error` and returns the backoff delay, capped at `max_delay`.
     ///
     /// # Errors
     /// Returns `Timeout` with the first recorded error if the delay would reach the deadline.
@@ -192,8 +192,8 @@ pub(super) fn to_client_error(error: &KeyError, start_ts: TimeStamp) -> Error {
     }
 }
 
-/// Returns the error for a reply that does not match its command type, which would be a bug in
-/// `plan.rs`.
+/// Returns the error for a reply that does not match its command type. A mismatch indicates a bug
+/// in `plan.rs`.
 pub(super) fn unexpected_reply(response: &TxnResponse) -> Error {
     Error::BadAnswer { who: "this client".to_owned(), what: format!("{:?}", response.reply) }
 }

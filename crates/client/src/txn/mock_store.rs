@@ -19,9 +19,10 @@ pub(crate) struct MockTxnStore {
     engine: MemoryEngine,
     memory: txn::Concurrency,
     last_ts: TimeStamp,
-    /// The GC safe point. Reads below it are rejected.
+    /// The GC safe point. Reads below the safe point are rejected.
     safe_point: TimeStamp,
-    /// Whether each upcoming prewrite must fall back to 2PC. Every prewrite consumes one entry.
+    /// For each upcoming prewrite, whether it must fall back to 2PC. Every prewrite consumes one
+    /// entry.
     pub(crate) fall_back: std::collections::VecDeque<bool>,
 }
 
@@ -69,8 +70,8 @@ impl MockTxnStore {
             Command::Prewrite(prewrite) => {
                 let falls_back = self.fall_back.pop_front().unwrap_or_default();
                 let result = self.execute(&txn::commands::Prewrite {
-                    // No commit timestamp can satisfy a `max_commit_ts` of 1, which forces the
-                    // fallback. Zero means no limit.
+                    // A `max_commit_ts` of 1 forces the fallback, because no commit timestamp can
+                    // be that low. Zero means no limit.
                     max_commit_ts: TimeStamp(u64::from(falls_back)),
                     ..direct::prewrite(prewrite)
                 });

@@ -13,15 +13,15 @@
 //! | `heart_beat.rs` | heartbeats that keep a long transaction alive |
 //! | `direct.rs` | running commands on in-process stores |
 //!
-//! There are two layers of state machines. Those in this module implement the protocol: they choose
-//! the next command from the previous response, one at a time, and are unaware of regions. Each
-//! command is executed by a [`Call`](crate::Call), which handles regions, stores and retries, and
-//! is unaware of the protocol. Every command is idempotent, so a call retries it until it gets a
-//! response or times out.
+//! There are two layers of state machines. The state machines in this module implement the
+//! protocol. They issue one command at a time, choose the next command from the previous response,
+//! and are unaware of regions. Each command is executed by a [`Call`](crate::Call), which handles
+//! regions, stores and retries, and is unaware of the protocol. Every command is idempotent, so a
+//! call retries the command until a response arrives or the call times out.
 //!
 //! A client may crash between any two steps and leave locks behind. Another client that encounters
-//! them determines the transaction's status from the primary key, or from all keys for an async
-//! commit.
+//! the locks determines the transaction's status from the primary key, or from all keys for an
+//! async commit.
 
 pub mod command;
 pub mod commit;

@@ -1,8 +1,8 @@
 //! Splits a transactional command into per-region commands and merges their responses.
 //!
-//! This is the transactional counterpart of `raw.rs`, which calls it. Keys are sorted, so each
-//! region's keys are contiguous. User keys are converted to request keys and back here, so the
-//! layers above see only user keys.
+//! This module is the transactional counterpart of `raw.rs`, and is called from there. Keys are
+//! sorted, so each region's keys are contiguous. This module also converts user keys to request
+//! keys and back, so the layers above see only user keys.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use crate::{
     request::{Direction, Pair},
 };
 
-/// Validates a command, converts its keys to request keys, and splits it into commands within the
-/// batch size limits.
+/// Validates a command, converts its keys to request keys, and splits it into commands that respect
+/// the batch size limits.
 pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command>> {
     let wrap = |key: Bytes| -> Result<Bytes> {
         raw::check_key(&key)?;
@@ -65,7 +65,8 @@ pub(crate) fn prepare(command: Command, layout: KeyLayout) -> Result<Vec<Command
     })
 }
 
-/// Returns the key list of a command that has a plain list of keys, without per-key data.
+/// Returns the command's list of keys. Returns `None` for commands that have a single key, a range
+/// or a list of mutations.
 fn keys_of(command: &mut Command) -> Option<&mut Vec<Bytes>> {
     match command {
         Command::BatchGet { keys, .. }
@@ -116,9 +117,11 @@ pub(crate) fn routing_key(command: &Command) -> RoutingKey {
     }
 }
 
-/// Restricts `command` to `region`, which must contain its routing key, and limits a scan to `page`
-/// pairs. Returns the command to send and, if any keys belong to other regions, a command for those
-/// keys.
+/// Restricts `command` to `region`, and limits a scan to `page_size` pairs. The region must contain
+/// the command's routing key.
+///
+/// Returns the command to send. If any keys belong to other regions, also returns a second command
+/// for those keys.
 pub(crate) fn fit(
     command: &Command,
     region: &KeyRange,
@@ -136,8 +139,8 @@ pub(crate) fn fit(
         Command::Prewrite(prewrite) => {
             let rest = raw::split(&mut prewrite.mutations, |mutation| in_region(&mutation.key));
             if rest.is_some() {
-                // 1PC cannot span regions. If an earlier attempt already committed with 1PC, the
-                // stores report that.
+                // 1PC cannot span regions, so fall back to async commit. If an earlier attempt
+                // already committed with 1PC, the stores report that commit in their responses.
                 prewrite.mode = prewrite.mode.min(super::CommitMode::Async);
             }
             rest.map(|mutations| Command::Prewrite(Prewrite { mutations, ..prewrite.clone() }))
@@ -149,9 +152,9 @@ pub(crate) fn fit(
     Ok((part, rest))
 }
 
-/// Caps a lock request's wait time at `max_wait`, so that the store responds before the request
-/// times out and the client learns which transaction holds the lock. The minimum is 1 ms, because
-/// zero selects the store's default.
+/// Caps a lock request's wait time at `max_wait`. The store then responds before the request times
+/// out, and the client learns which transaction holds the lock. The minimum is 1 ms, because zero
+/// selects the store's default.
 pub(crate) fn limit_wait(command: &mut Command, max_wait: Duration) {
     if let Command::Lock(lock) = command {
         let max_wait = u64::try_from(max_wait.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -159,7 +162,7 @@ pub(crate) fn limit_wait(command: &mut Command, max_wait: Duration) {
     }
 }
 
-/// Marks a prewrite as a retry that a store may have received before.
+/// Marks a prewrite as a retry, meaning that a store may have received it before.
 pub(crate) fn mark_retry(command: &mut Command) {
     if let Command::Prewrite(prewrite) = command {
         prewrite.is_retry = true;
@@ -272,7 +275,7 @@ fn join(a: TxnResponse, b: TxnResponse) -> TxnResponse {
             Reply::Prewritten { min_commit_ts: a, one_phase_ts },
             Reply::Prewritten { min_commit_ts: b, one_phase_ts: other },
         ) => Reply::Prewritten {
-            // If any region falls back to 2PC, the whole transaction does.
+            // If any region falls back to 2PC, the whole transaction must use 2PC.
             min_commit_ts: if a.min(b) == TimeStamp::ZERO { TimeStamp::ZERO } else { a.max(b) },
             one_phase_ts: one_phase_ts.max(other),
         },
@@ -298,7 +301,7 @@ fn join(a: TxnResponse, b: TxnResponse) -> TxnResponse {
     TxnResponse { reply, errors, left }
 }
 
-/// Merges `b` into `a`. Both must be parts of the same command.
+/// Merges the command `b` into the command `a`. The two must be parts of the same original command.
 fn extend(a: &mut Command, mut b: Command) {
     if let (Command::Prewrite(a), Command::Prewrite(b)) = (&mut *a, &mut b) {
         a.mutations.append(&mut b.mutations);
@@ -363,8 +366,9 @@ fn user_lock(lock: Lock, layout: KeyLayout) -> Result<Lock, String> {
     })
 }
 
-/// Converts the keys in an error to user keys. Lock keys must convert, because they are used to
-/// resolve the lock. Other keys are only displayed, so they are kept unchanged if conversion fails.
+/// Converts the keys in an error to user keys. The keys of a lock are needed to resolve the lock,
+/// so failing to convert them is an error. Other keys are only displayed, and stay unchanged if the
+/// conversion fails.
 fn user_error(mut error: KeyError, layout: KeyLayout) -> Result<KeyError, String> {
     match &mut error {
         KeyError::Locked(lock) => **lock = user_lock(std::mem::take(lock), layout)?,
@@ -428,8 +432,9 @@ pub(crate) fn subject(command: &Command) -> CommandSubject<'_> {
     }
 }
 
-/// Splits a batch get whose response exceeds the store's size limit, and returns the second half.
-/// Returns `None` if the command cannot be split.
+/// Splits a batch get in half, for use when the response exceeds the store's size limit. Leaves the
+/// first half in `command` and returns the second half. Returns `None` if the command cannot be
+/// split.
 pub(crate) fn halve(command: &mut Command) -> Option<Command> {
     match command {
         Command::BatchGet { keys, at } if keys.len() > 1 => {

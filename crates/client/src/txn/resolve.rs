@@ -1,13 +1,14 @@
-//! The lock resolver. It checks the status of the transactions that hold blocking locks, and cleans
-//! up after finished or abandoned ones.
+//! The lock resolver. It checks the status of the transactions that hold blocking locks, and
+//! removes the locks of finished or abandoned transactions.
 //!
 //! Each lock refers to a primary key, which records the transaction's status. An expired
-//! transaction is rolled back at its primary key, unless it uses async commit. In that case it is
-//! committed if and only if all its keys are prewritten. The outcome is then applied to the locks
-//! that were encountered.
+//! transaction is rolled back at its primary key, unless it uses async commit. An expired async
+//! commit transaction is committed if all its keys are prewritten, and rolled back if not. The
+//! outcome is then applied to the locks that were encountered.
 //!
-//! Invariant: a lock is resolved only according to the primary key's status, or that of all keys
-//! for an async commit. Resolution is idempotent, so several clients can do it concurrently.
+//! Invariant: a lock is resolved only according to the status of the primary key, or the status of
+//! all keys for an async commit. Resolution is idempotent, so several clients can resolve the same
+//! locks concurrently.
 //!
 //! The resolver never waits. It returns the remaining TTL of live transactions, and the caller
 //! backs off.
@@ -28,8 +29,8 @@ pub(super) struct Resolved {
     /// Live transactions whose minimum commit timestamp was pushed above the read timestamp. The
     /// reader can ignore their locks.
     pub(super) pushed: Vec<TimeStamp>,
-    /// If live transactions still block the caller, the error for the first one and the shortest
-    /// remaining TTL.
+    /// Set if live transactions still block the caller. Holds the `Locked` error for the first such
+    /// transaction, and the shortest remaining TTL among them.
     pub(super) alive: Option<(Error, Duration)>,
 }
 
@@ -54,15 +55,15 @@ pub(super) enum ResolverInput {
 struct LockHolder {
     /// One of the transaction's locks.
     lock: Lock,
-    /// The keys on which its locks were encountered.
+    /// The keys on which the transaction's locks were encountered.
     keys: Vec<Bytes>,
-    /// Whether to roll back if the primary key has no record of the transaction. Set once the lock
-    /// has expired.
+    /// Whether to roll back if the primary key has no record of the transaction. This flag is set
+    /// once the lock has expired.
     rollback_if_unknown: bool,
     /// Whether the transaction is known to have fallen back from async commit to 2PC.
     force_two_phases: bool,
-    /// Whether this is the client's own abandoned transaction, which is resolved regardless of its
-    /// TTL.
+    /// Whether this is the client's own transaction. The client has given up on committing it, so
+    /// it is resolved regardless of its TTL.
     is_own: bool,
 }
 
@@ -92,8 +93,8 @@ pub(super) struct Resolver {
 }
 
 impl Resolver {
-    /// Creates a resolver for `locks`. `caller_ts` is the read timestamp, or zero for a writer,
-    /// which cannot bypass locks.
+    /// Creates a resolver for `locks`. `caller_ts` is the read timestamp. A writer cannot bypass
+    /// locks, and passes zero.
     pub(super) fn new(locks: Vec<Lock>, caller_ts: TimeStamp) -> Resolver {
         let mut queue: VecDeque<LockHolder> = VecDeque::new();
         for lock in locks {
@@ -121,8 +122,8 @@ impl Resolver {
         Resolver { queue, caller_ts, now_ts: TimeStamp::ZERO, state, resolved, decision: None }
     }
 
-    /// Creates a resolver that determines the status of the client's own transaction, and rolls it
-    /// back unless it has committed.
+    /// Creates a resolver that determines the status of the client's own transaction. The resolver
+    /// rolls the transaction back unless it has committed.
     pub(super) fn for_own_txn(start_ts: TimeStamp, primary: Bytes) -> Resolver {
         let lock = Lock { key: primary.clone(), primary, start_ts, ..Lock::default() };
         let mut resolver = Resolver::new(vec![lock], TimeStamp::ZERO);
@@ -167,7 +168,7 @@ impl Resolver {
         }
     }
 
-    /// Starts on the next transaction, or finishes if there is none.
+    /// Starts resolving the next transaction, or finishes if no transactions remain.
     fn next(&mut self) -> Result<Step> {
         match self.queue.pop_front() {
             Some(holder) => Ok(self.check_status(holder)),
@@ -203,7 +204,7 @@ impl Resolver {
                 holder.rollback_if_unknown = true;
                 return Ok(self.check_status(holder));
             }
-            // The transaction chose a new primary key after failing to lock the first one. This
+            // The transaction failed to lock its original primary key and chose a new primary. This
             // pessimistic lock is stale and can be released.
             Some(KeyError::NotPrimary) if holder.lock.is_pessimistic => {
                 return Ok(self.unlock(holder));
@@ -270,7 +271,8 @@ impl Resolver {
             return Ok(self.resolve_all(holder, primary, commit_ts));
         }
         if locks.len() < primary.secondaries.len() && !mutant!("client_commits_half_prewritten") {
-            // At least one key is not prewritten, and the check has ensured that it never will be.
+            // At least one key is not prewritten. The check has rolled that key back, so the
+            // transaction can never commit.
             return Ok(self.resolve_all(holder, primary, TimeStamp::ZERO));
         }
         if locks.iter().any(|lock| !lock.is_async) {
@@ -311,7 +313,7 @@ impl Resolver {
         })
     }
 
-    /// Records that the transaction is still live, and moves on to the next one.
+    /// Records that the transaction is still live, and moves on to the next transaction.
     fn record_live(&mut self, holder: &LockHolder, remaining_ttl: Duration) -> Result<Step> {
         let error = Error::Locked { lock_ts: holder.lock.start_ts, key: holder.lock.key.clone() };
         self.resolved.alive = Some(match self.resolved.alive.take() {
@@ -321,8 +323,8 @@ impl Resolver {
         self.next()
     }
 
-    /// Returns the remaining TTL of a transaction. Stores compare whole milliseconds, so a lock
-    /// expires one millisecond after its TTL.
+    /// Returns the remaining TTL of a transaction. Stores compare timestamps in whole milliseconds,
+    /// so a lock counts as expired only one millisecond after its TTL ends.
     fn remaining_ttl(&self, start_ts: TimeStamp, ttl_ms: u64) -> Duration {
         let end = start_ts.physical_ms().saturating_add(ttl_ms).saturating_add(1);
         Duration::from_millis(end.saturating_sub(self.now_ts.physical_ms()))

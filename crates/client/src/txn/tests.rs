@@ -141,9 +141,9 @@ fn each_commit_mode_sends_minimal_requests() {
     ");
 }
 
-/// Injects `fault` at each request of a commit in turn, and checks that the commit is atomic and
-/// its result accurate. If `is_persistent`, all later requests fail too. Returns the number of runs
-/// that reached the fault.
+/// Injects `fault` at each request of a commit in turn. Checks that the commit is atomic, and that
+/// the reported result matches the real outcome. If `is_persistent` is set, all later requests fail
+/// too. Returns the number of runs that reached the fault.
 fn inject_at_every_request(fault: &Fault, is_persistent: bool) -> usize {
     let mut hit = 0;
     for layout in [KeyLayout::TxnV1, KeyLayout::TxnV2 { keyspace: 0 }] {
@@ -306,8 +306,8 @@ fn older_txn_aborts_immediately_on_newer_lock() {
         let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
         let (first, second) =
             (sets_all(&mut cluster, mode, "first"), sets_all(&mut cluster, mode, "second"));
-        // The second transaction's client crashes after prewriting one region, so each transaction
-        // will hold locks that the other needs.
+        // The second transaction's client crashes after prewriting one region. Once the first
+        // transaction prewrites too, each transaction holds locks that the other needs.
         cluster.faults = [Fault::None, Fault::Crash(false)].into();
         assert!(commit(&mut cluster, &second).is_none());
         cluster.is_crashed = false;
@@ -477,7 +477,8 @@ fn lock_keys(
     Ok(())
 }
 
-/// The mock cluster asserts that the store's lock wait is shorter than the request timeout.
+/// Checks that the store's lock wait is shorter than the request timeout. The assertion is in the
+/// mock cluster.
 #[test]
 fn lock_wait_is_capped_by_request_timeout() {
     let mut cluster = seeded_cluster(KeyLayout::TxnV1, &["m"]);
@@ -548,7 +549,7 @@ fn heartbeat_extends_locks_and_stops_after_commit() {
     }
     let other = begin(&mut cluster, Locking::Pessimistic, CommitMode::OnePhase);
     let plan = other.lock_plan(["a".into()], lock::LockIntent::Nothing).unwrap();
-    // No heartbeats are sent during this wait, so it must be shorter than the extended TTL.
+    // No heartbeats are sent during this wait, so the wait must be shorter than the extended TTL.
     let waited = cluster.drive(Lock::new(plan, limits::CLIENT_LOCK_TTL_PROLONGED / 3, 9)).unwrap();
     assert_eq!(waited.result.unwrap_err().code(), Code::KeyLocked);
     txn.put("a".into(), "1".into());
@@ -575,8 +576,8 @@ fn failed_lock_request_releases_only_new_locks() {
 /// A randomly generated client action or environment event.
 #[derive(Clone, Debug)]
 enum Action {
-    /// Advances the client's current operation by one step. The next four actions do the same, or
-    /// start their own operation if the client is idle.
+    /// Advances the client's current operation by one step. `Get`, `Put`, `Delete` and `Commit`
+    /// start an operation if the client is idle, and act like `Step` if it is busy.
     Step,
     Get(usize),
     Put(usize),
@@ -660,8 +661,8 @@ impl Client {
         Client { txn, operation: Operation::Idle }
     }
 
-    /// Starts `action` if the client is idle, and otherwise advances the current operation by one
-    /// step.
+    /// Starts `action` if the client is idle. If the client is busy, advances its current operation
+    /// by one step instead.
     fn act(&mut self, cluster: &mut MockCluster, action: Action, history: &mut History) -> TxnEnd {
         match std::mem::replace(&mut self.operation, Operation::Idle) {
             Operation::Idle => match action {
@@ -697,7 +698,7 @@ impl Client {
             Operation::Reading(key, mut running) => match cluster.step(&mut running) {
                 None => self.operation = Operation::Reading(key, running),
                 Some(result) => {
-                    // A read may time out on a lock, in which case nothing is recorded.
+                    // A read may time out while waiting for a lock. A failed read is not recorded.
                     if let Ok(pairs) = result {
                         let value = pairs.into_iter().next().map(|pair| pair.value);
                         history.reads.push((self.txn.start_ts(), key, value));

@@ -26,8 +26,8 @@ use crate::{
 /// The locking mode of a transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Locking {
-    /// Keys are locked at commit. On a conflict the first committer wins, and the other transaction
-    /// must be retried.
+    /// Keys are locked at commit. On a conflict, the first transaction to commit wins, and the
+    /// other transaction must be retried.
     #[default]
     Optimistic,
     /// Keys are locked when they are written or read for update. Other writers wait for the lock.
@@ -50,7 +50,7 @@ enum Entry {
 pub enum Lookup {
     /// The transaction wrote the key. `None` means that it deleted the key.
     Known(Option<Bytes>),
-    /// The key is not buffered. Run this command to read it from the snapshot.
+    /// The key is not buffered. Run this command to read the key from the snapshot.
     Ask(Command),
 }
 
@@ -62,7 +62,8 @@ pub struct Transaction {
     mode: CommitMode,
     began: Duration,
     buffer: BTreeMap<Bytes, Entry>,
-    /// The pessimistically locked keys, each with its value if that was read.
+    /// The pessimistically locked keys. The value is `None` if the key has not been read, and
+    /// `Some(None)` if the key does not exist.
     locked: BTreeMap<Bytes, Option<Option<Bytes>>>,
     /// The primary key, which is the first key that was pessimistically locked.
     primary: Option<Bytes>,
@@ -91,7 +92,7 @@ impl Transaction {
     }
 
     /// Returns the start timestamp, which identifies the transaction. Reads see the data committed
-    /// at or before it.
+    /// at or before this timestamp.
     pub fn start_ts(&self) -> TimeStamp {
         self.start_ts
     }
@@ -119,8 +120,8 @@ impl Transaction {
         }
     }
 
-    /// Returns the buffered pairs for `keys`, and a command that reads the other keys, if there are
-    /// any.
+    /// Returns the buffered pairs for `keys`. If some keys are not buffered, also returns a command
+    /// that reads them from the snapshot.
     pub fn batch_get(&self, keys: &[Bytes]) -> (Vec<Pair>, Option<Command>) {
         let (mut known, mut unknown) = (Vec::new(), Vec::new());
         for key in keys {
@@ -137,8 +138,11 @@ impl Transaction {
         (known, command)
     }
 
-    /// Returns the command that scans the snapshot. Pass its result to [`Transaction::merge_scan`].
-    /// The limit is raised by the number of buffered deletes in the range, which may hide pairs.
+    /// Returns the command that scans the snapshot. Pass the command's result to
+    /// [`Transaction::merge_scan`].
+    ///
+    /// Each buffered delete in the range may hide one scanned pair, so the command's limit is
+    /// raised by the number of these deletes.
     pub fn scan(
         &self,
         range: &KeyRange,
@@ -218,7 +222,7 @@ impl Transaction {
     }
 
     /// Buffers an insert. An optimistic transaction checks at commit that the key does not exist. A
-    /// pessimistic transaction must have locked the key and checked this already.
+    /// pessimistic transaction must already have locked the key and checked that it does not exist.
     ///
     /// # Errors
     /// Returns [`Error::KeyExists`] if this transaction has already written a value to the key.
@@ -257,14 +261,15 @@ impl Transaction {
         self.lock_at_commit(keys)
     }
 
-    /// Returns the value of a key that was written, or locked and read. `None` means that the key
-    /// must first be locked with [`LockIntent::Values`].
+    /// Returns the value of a key that this transaction has written, or has locked and read.
+    /// `Some(None)` means that the key does not exist. `None` means that the value is unknown, and
+    /// the key must first be locked with [`LockIntent::Values`].
     pub fn locked_value(&self, key: &Bytes) -> Option<Option<Bytes>> {
         self.written(key).or_else(|| self.locked.get(key)?.clone())
     }
 
-    /// Returns the plan for pessimistically locking `keys`, or `None` if they are all locked and
-    /// any requested values are known.
+    /// Returns the plan for pessimistically locking `keys`. Returns `None` if all keys are already
+    /// locked and any requested values are known.
     pub fn lock_plan(
         &self,
         keys: impl IntoIterator<Item = Bytes>,

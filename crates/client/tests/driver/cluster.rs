@@ -1,5 +1,5 @@
 //! Mock schedulers and stores, served over real gRPC on ephemeral ports. Each server has its own
-//! runtime, so killing one closes its connections as if its process had died.
+//! runtime, so killing a server closes its connections as if its process had died.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -38,8 +38,8 @@ pub(crate) fn closed_address() -> String {
     "127.0.0.1:1".to_owned()
 }
 
-/// Returns an address at which connection attempts hang, as if the host were down. This works by
-/// filling a listener's backlog.
+/// Returns an address at which connection attempts hang, as if the host were down. The function
+/// achieves this by filling a listener's backlog.
 pub(crate) async fn blackhole_address() -> (String, (TcpListener, Vec<TcpStream>)) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -189,7 +189,7 @@ impl Cluster {
         self.world().data.keys().map(|(_, key)| key.clone()).collect()
     }
 
-    /// Returns the API version and keyspace id of the last store request.
+    /// Returns the API version and keyspace ID of the last store request.
     pub(crate) fn last_context(&self) -> (i32, Option<u32>) {
         let context = self.world().last_context.clone();
         let keyspace = match context.keyspace {
@@ -547,7 +547,7 @@ fn pair(key: &Bytes, value: &Bytes) -> pb::KvPair {
 }
 
 impl Store {
-    /// Executes one batched command. Returns an error status where the unary RPC would.
+    /// Executes one batched command. Returns an error status in the same cases as the unary RPC.
     async fn command(&self, command: Option<RequestCmd>) -> Result<Option<ResponseCmd>, Status> {
         macro_rules! call {
             ($name:ident, $method:ident, $request:expr) => {
