@@ -88,7 +88,7 @@ async fn store_decommission_can_be_forced_and_cancelled() {
     );
     assert!(
         why.contains(
-            "its regions (1) need 3 replicas each, and the other stores in service have room for 0"
+            "it holds 1 region(s) and max-replicas is 3, but the remaining stores can hold only 0"
         ),
         "{why}"
     );

@@ -412,9 +412,10 @@ mod tests {
 
     #[test]
     fn checks_docs_paths_in_comments() {
-        let code = "//! Storage.\n\
-             /// See docs/gone.md, README.md and crates/gone.rs.\n\
-             fn f(_: docs/a.md) {}";
+        let code = concat!(
+            "//! Storage.\n/// See docs/gone.md, README.md and crates/gone.rs.\n",
+            "fn f(_: docs/a.md) {}"
+        );
         assert_eq!(
             messages_on("crates/storage/src/a.rs", code),
             ["crates/storage/src/a.rs:2 docs/gone.md does not exist"]
